@@ -8,10 +8,11 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Instant;
 use tenfour_access::{
-    ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
+    ApplicablePolicies, ConditionContext, NamedPolicy, Policy, Principal, PrincipalKind, Request,
+    authorize_request,
 };
 
-const ITERATIONS: u32 = 200_000;
+const ITERATIONS_PER_RUN: u32 = 200_000;
 
 fn main() {
     let principal = Principal {
@@ -20,7 +21,7 @@ fn main() {
         role_arn: None,
         issuer: None,
         id: "AIDAALICE".to_owned(),
-        name: Some("alice".to_owned()),
+        user_name: Some("alice".to_owned()),
         canonical_id: None,
     };
     let plain_policies = build_policies(
@@ -63,16 +64,16 @@ fn main() {
                 context: &context,
             };
             assert_eq!(
-                decide(&applicable_policies, &request).is_allowed,
+                authorize_request(&applicable_policies, &request).is_allowed,
                 expected_outcome == "allowed"
             );
             print_best_time(&format!("{label}, {expected_outcome}"), || {
-                decide(&applicable_policies, &request).is_allowed
+                authorize_request(&applicable_policies, &request).is_allowed
             });
         }
     }
     print_best_time("building a request context", || {
-        build_context() == Context::default()
+        build_context() == ConditionContext::default()
     });
 }
 
@@ -110,21 +111,21 @@ fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPo
             r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
             statements.join(",")
         );
-        let parse = if policy_number == 10 {
+        let parse_policy = if policy_number == 10 {
             Policy::parse_resource
         } else {
             Policy::parse_identity
         };
         Arc::new(NamedPolicy {
             name: format!("policy {policy_number} of the user alice"),
-            policy: parse(&text).expect("valid policy"),
+            policy: parse_policy(&text).expect("valid policy"),
         })
     };
     (0..=10).map(build_policy).collect()
 }
 
-fn build_context() -> Context {
-    let mut context = Context::default();
+fn build_context() -> ConditionContext {
+    let mut context = ConditionContext::default();
     for (key, value) in [
         ("aws:SourceIp", "10.1.2.3"),
         ("aws:SecureTransport", "true"),
@@ -149,10 +150,11 @@ fn print_best_time(label: &str, mut operation: impl FnMut() -> bool) {
     let mut best_ns = f64::MAX;
     for _ in 0..5 {
         let start_time = Instant::now();
-        for _ in 0..ITERATIONS {
+        for _ in 0..ITERATIONS_PER_RUN {
             black_box(operation());
         }
-        best_ns = best_ns.min(start_time.elapsed().as_secs_f64() * 1e9 / f64::from(ITERATIONS));
+        best_ns =
+            best_ns.min(start_time.elapsed().as_secs_f64() * 1e9 / f64::from(ITERATIONS_PER_RUN));
     }
     println!("{best_ns:>8.0} ns  {label}");
 }

@@ -86,7 +86,7 @@ pub enum AclResource {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acl {
     /// Canonical id of the owner, who may always read and change the ACL.
-    pub owner: String,
+    pub owner_id: String,
     /// Holds at most [`GRANTS_MAX`] grants.
     pub grants: Vec<Grant>,
 }
@@ -193,10 +193,10 @@ impl fmt::Display for Grantee {
 
 impl Acl {
     /// Returns an ACL whose only grant gives the owner full control.
-    pub fn private(owner: &str) -> Self {
+    pub fn private(owner_id: &str) -> Self {
         Self {
-            owner: owner.to_owned(),
-            grants: vec![full_control_grant(owner)],
+            owner_id: owner_id.to_owned(),
+            grants: vec![full_control_grant(owner_id)],
         }
     }
 
@@ -204,7 +204,7 @@ impl Acl {
     pub fn is_private(&self) -> bool {
         self.grants
             .iter()
-            .all(|grant| grant.grantee == Grantee::User(self.owner.clone()))
+            .all(|grant| grant.grantee == Grantee::User(self.owner_id.clone()))
     }
 
     /// Whether any grant is to a public group.
@@ -227,7 +227,7 @@ impl Acl {
             AclResource::Object => "object",
         };
         let owner_permissions = [Permission::ReadAcp, Permission::WriteAcp];
-        if canonical_id == Some(&*self.owner)
+        if canonical_id == Some(&*self.owner_id)
             && owner_permissions
                 .iter()
                 .any(|permission| permission.permits(resource_kind, action))
@@ -250,20 +250,20 @@ impl Acl {
 
     /// Serializes the grants for storage with the bucket or object. Returns `None` for the default
     /// ACL, whose only grant gives the owner full control.
-    pub fn to_text(&self) -> Option<String> {
-        let is_default = self.grants == [full_control_grant(&self.owner)];
+    pub fn encode_grants(&self) -> Option<String> {
+        let is_default = self.grants == [full_control_grant(&self.owner_id)];
         // Serializing strings and enum variants cannot fail.
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// Parses the output of `to_text`. If `text` is `None`, returns the default ACL. If it cannot
+    /// Parses the output of `encode_grants`. If `text` is `None`, returns the default ACL. If it cannot
     /// be parsed, returns an ACL with no grants.
-    pub fn from_text(owner: &str, text: Option<&str>) -> Self {
+    pub fn from_encoded_grants(owner_id: &str, text: Option<&str>) -> Self {
         let Some(text) = text else {
-            return Self::private(owner);
+            return Self::private(owner_id);
         };
         Self {
-            owner: owner.to_owned(),
+            owner_id: owner_id.to_owned(),
             grants: serde_json::from_str(text).unwrap_or_default(),
         }
     }
@@ -283,7 +283,7 @@ mod tests {
     fn user(name: &str) -> Principal {
         Principal {
             kind: PrincipalKind::User,
-            name: Some(name.to_owned()),
+            user_name: Some(name.to_owned()),
             ..Principal::anonymous()
         }
     }
@@ -291,7 +291,7 @@ mod tests {
     fn acl_with(grants: &[(Grantee, Permission)]) -> Acl {
         let grants = grants.iter().cloned();
         Acl {
-            owner: "alice".to_owned(),
+            owner_id: "alice".to_owned(),
             grants: grants
                 .map(|(grantee, permission)| Grant {
                     grantee,
@@ -420,24 +420,24 @@ mod tests {
     }
 
     #[test]
-    fn acl_text_round_trips() {
+    fn encoded_grants_round_trip() {
         let private_acl = Acl::private("alice");
         assert_eq!(
-            (private_acl.to_text(), private_acl.is_private()),
+            (private_acl.encode_grants(), private_acl.is_private()),
             (None, true)
         );
-        assert_eq!(Acl::from_text("alice", None), private_acl);
+        assert_eq!(Acl::from_encoded_grants("alice", None), private_acl);
         let shared_acl = acl_with(&[
             (Grantee::User("b\"o\nb".into()), Permission::FullControl),
             (Grantee::Group(GranteeGroup::AllUsers), Permission::ReadAcp),
         ]);
-        let text = shared_acl.to_text().unwrap();
+        let text = shared_acl.encode_grants().unwrap();
         assert!(
             text.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#),
             "{text}"
         );
-        assert_eq!(Acl::from_text("alice", Some(&text)), shared_acl);
-        assert_eq!(Acl::from_text("alice", Some("[{")), acl_with(&[]));
+        assert_eq!(Acl::from_encoded_grants("alice", Some(&text)), shared_acl);
+        assert_eq!(Acl::from_encoded_grants("alice", Some("[{")), acl_with(&[]));
         assert!(acl_with(&[]).is_private() && !shared_acl.is_private());
     }
 }

@@ -30,7 +30,7 @@ pub fn is_acl_header(name: &str) -> bool {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum AclError {
     #[error("The bucket does not allow ACLs")]
-    NotSupported,
+    AclsDisabled,
     /// The request would give a bucket both an ACL and the `BucketOwnerEnforced` setting, which
     /// disables ACLs.
     #[error("Bucket cannot have ACLs set with ObjectOwnership's BucketOwnerEnforced setting")]
@@ -68,7 +68,7 @@ impl AclError {
     /// Returns the S3 error code.
     pub fn code(&self) -> &'static str {
         match self {
-            Self::NotSupported => "AccessControlListNotSupported",
+            Self::AclsDisabled => "AccessControlListNotSupported",
             Self::BucketOwnerEnforced => "InvalidBucketAclWithObjectOwnership",
             Self::PublicAclBlocked => "AccessDenied",
             Self::CannedAclWithGrantHeaders => "InvalidRequest",
@@ -143,14 +143,14 @@ impl RequestedAcl {
         })
     }
 
-    /// Converts the requested ACL into explicit grants, for a resource owned by `owner`.
+    /// Converts the requested ACL into explicit grants, for a resource owned by `owner_id`.
     fn to_acl(
         &self,
         resource_kind: AclResource,
-        owner: &str,
-        bucket_owner: &str,
+        owner_id: &str,
+        bucket_owner_id: &str,
     ) -> Result<Acl, AclError> {
-        let mut acl = Acl::private(owner);
+        let mut acl = Acl::private(owner_id);
         let canned_name = match self {
             Self::Unspecified => return Ok(acl),
             Self::Grants(grants) => {
@@ -191,12 +191,12 @@ impl RequestedAcl {
             // As in S3, these two canned ACLs add no grant when they are set on a bucket, or on an
             // object that already belongs to the bucket owner.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
-                if resource_kind == AclResource::Bucket || owner == bucket_owner => {}
+                if resource_kind == AclResource::Bucket || owner_id == bucket_owner_id => {}
             BUCKET_OWNER_READ => {
-                add_grant(Grantee::User(bucket_owner.to_owned()), Permission::Read);
+                add_grant(Grantee::User(bucket_owner_id.to_owned()), Permission::Read);
             }
             BUCKET_OWNER_FULL_CONTROL => add_grant(
-                Grantee::User(bucket_owner.to_owned()),
+                Grantee::User(bucket_owner_id.to_owned()),
                 Permission::FullControl,
             ),
             _ => return Err(AclError::UnknownCannedAcl(canned_name.to_owned())),
@@ -304,7 +304,7 @@ impl Ownership {
 
 /// The bucket settings that affect ACLs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct AclControls {
+pub struct BucketAclSettings {
     /// Determines whether ACLs are enabled.
     pub ownership: Ownership,
     /// Whether requests that set a public ACL are rejected (`BlockPublicAcls`).
@@ -313,7 +313,7 @@ pub struct AclControls {
     pub ignores_public_acls: bool,
 }
 
-impl AclControls {
+impl BucketAclSettings {
     pub fn acls_enabled(&self) -> bool {
         self.ownership != Ownership::BucketOwnerEnforced
     }
@@ -322,12 +322,12 @@ impl AclControls {
     pub fn resolve_bucket_acl(
         &self,
         requested_acl: &RequestedAcl,
-        bucket_owner: &str,
+        bucket_owner_id: &str,
     ) -> Result<Acl, AclError> {
-        self.apply_bucket_settings(
+        self.enforce_bucket_settings(
             requested_acl,
-            requested_acl.to_acl(AclResource::Bucket, bucket_owner, bucket_owner)?,
-            bucket_owner,
+            requested_acl.to_acl(AclResource::Bucket, bucket_owner_id, bucket_owner_id)?,
+            bucket_owner_id,
         )
     }
 
@@ -336,13 +336,13 @@ impl AclControls {
     pub fn resolve_object_acl(
         &self,
         requested_acl: &RequestedAcl,
-        object_owner: &str,
-        bucket_owner: &str,
+        object_owner_id: &str,
+        bucket_owner_id: &str,
     ) -> Result<Acl, AclError> {
-        self.apply_bucket_settings(
+        self.enforce_bucket_settings(
             requested_acl,
-            requested_acl.to_acl(AclResource::Object, object_owner, bucket_owner)?,
-            bucket_owner,
+            requested_acl.to_acl(AclResource::Object, object_owner_id, bucket_owner_id)?,
+            bucket_owner_id,
         )
     }
 
@@ -355,7 +355,7 @@ impl AclControls {
         &self,
         requested_acl: &RequestedAcl,
         writer_id: Option<&str>,
-        bucket_owner: &str,
+        bucket_owner_id: &str,
     ) -> Result<Acl, AclError> {
         let is_owned_by_bucket_owner = match self.ownership {
             Ownership::BucketOwnerEnforced => true,
@@ -364,38 +364,38 @@ impl AclControls {
             }
             Ownership::ObjectWriter => false,
         };
-        let object_owner = writer_id
+        let object_owner_id = writer_id
             .filter(|_| !is_owned_by_bucket_owner)
-            .unwrap_or(bucket_owner);
-        self.resolve_object_acl(requested_acl, object_owner, bucket_owner)
+            .unwrap_or(bucket_owner_id);
+        self.resolve_object_acl(requested_acl, object_owner_id, bucket_owner_id)
     }
 
-    fn apply_bucket_settings(
+    fn enforce_bucket_settings(
         &self,
         requested_acl: &RequestedAcl,
-        acl: Acl,
-        bucket_owner: &str,
+        resolved_acl: Acl,
+        bucket_owner_id: &str,
     ) -> Result<Acl, AclError> {
         if !self.acls_enabled() {
             // With ACLs disabled, accept only a requested ACL that gives the bucket owner full
             // control and grants nothing else.
-            let is_default = match requested_acl {
+            let grants_only_bucket_owner = match requested_acl {
                 RequestedAcl::Unspecified => true,
                 RequestedAcl::Canned(name) => {
                     ["private", BUCKET_OWNER_FULL_CONTROL].contains(&name.as_str())
                 }
-                RequestedAcl::Grants(grants) => *grants == [full_control_grant(bucket_owner)],
+                RequestedAcl::Grants(grants) => *grants == [full_control_grant(bucket_owner_id)],
             };
-            return if is_default {
-                Ok(Acl::private(bucket_owner))
+            return if grants_only_bucket_owner {
+                Ok(Acl::private(bucket_owner_id))
             } else {
-                Err(AclError::NotSupported)
+                Err(AclError::AclsDisabled)
             };
         }
-        if self.blocks_public_acls && acl.is_public() {
+        if self.blocks_public_acls && resolved_acl.is_public() {
             Err(AclError::PublicAclBlocked)
         } else {
-            Ok(acl)
+            Ok(resolved_acl)
         }
     }
 }
@@ -404,7 +404,7 @@ impl AclControls {
 mod tests {
     use super::*;
 
-    const PERMISSIVE_CONTROLS: AclControls = AclControls {
+    const PERMISSIVE_SETTINGS: BucketAclSettings = BucketAclSettings {
         ownership: Ownership::ObjectWriter,
         blocks_public_acls: false,
         ignores_public_acls: false,
@@ -430,7 +430,7 @@ mod tests {
     /// bucket.
     #[test]
     fn canned_acls_match_aws_table() {
-        for (name, extra_object_grants, extra_bucket_grants) in [
+        for (canned_name, extra_object_grants, extra_bucket_grants) in [
             ("private", "", ""),
             ("public-read", ", AllUsers READ", ", AllUsers READ"),
             (
@@ -447,24 +447,24 @@ mod tests {
             ("bucket-owner-read", ", alice READ", ""),
             ("bucket-owner-full-control", ", alice FULL_CONTROL", ""),
         ] {
-            let acl = PERMISSIVE_CONTROLS
-                .resolve_new_object_acl(&canned_acl(name), Some("bob"), "alice")
+            let acl = PERMISSIVE_SETTINGS
+                .resolve_new_object_acl(&canned_acl(canned_name), Some("bob"), "alice")
                 .unwrap();
             assert_eq!(
-                (acl.owner.as_str(), format_grants(&acl)),
+                (acl.owner_id.as_str(), format_grants(&acl)),
                 ("bob", format!("bob FULL_CONTROL{extra_object_grants}")),
-                "{name}"
+                "{canned_name}"
             );
-            let acl = PERMISSIVE_CONTROLS
-                .resolve_bucket_acl(&canned_acl(name), "alice")
+            let acl = PERMISSIVE_SETTINGS
+                .resolve_bucket_acl(&canned_acl(canned_name), "alice")
                 .unwrap();
             assert_eq!(
                 format_grants(&acl),
                 format!("alice FULL_CONTROL{extra_bucket_grants}"),
-                "{name}"
+                "{canned_name}"
             );
         }
-        let log_delivery_acl = PERMISSIVE_CONTROLS
+        let log_delivery_acl = PERMISSIVE_SETTINGS
             .resolve_bucket_acl(&canned_acl("log-delivery-write"), "alice")
             .unwrap();
         assert_eq!(
@@ -472,7 +472,7 @@ mod tests {
             "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP"
         );
         for name in ["log-delivery-write", "Private", ""] {
-            let error = PERMISSIVE_CONTROLS
+            let error = PERMISSIVE_SETTINGS
                 .resolve_new_object_acl(&canned_acl(name), Some("bob"), "alice")
                 .unwrap_err();
             assert_eq!(error, AclError::UnknownCannedAcl(name.to_owned()));
@@ -481,28 +481,25 @@ mod tests {
 
     #[test]
     fn grant_headers_are_parsed() {
-        let all_users = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
-        let requested_acl = parse_headers(&[
+        let all_users_grantee = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
+        let parse_result = parse_headers(&[
             (
                 "x-amz-grant-read",
-                &format!("id=\"b,o=b\" , {all_users},id=carol"),
+                &format!("id=\"b,o=b\" , {all_users_grantee},id=carol"),
             ),
             ("x-amz-grant-full-control", "ID=alice"),
             ("x-amz-meta-grant", "id=x"),
         ]);
-        let acl = PERMISSIVE_CONTROLS
-            .resolve_new_object_acl(&requested_acl.clone().unwrap(), Some("dave"), "alice")
+        let acl = PERMISSIVE_SETTINGS
+            .resolve_new_object_acl(&parse_result.clone().unwrap(), Some("dave"), "alice")
             .unwrap();
         assert_eq!(
             format_grants(&acl),
             "b,o=b READ, AllUsers READ, carol READ, alice FULL_CONTROL"
         );
-        assert_eq!(acl.owner, "dave");
+        assert_eq!(acl.owner_id, "dave");
         assert_eq!(
-            requested_acl
-                .unwrap()
-                .grantee_user_ids()
-                .collect::<Vec<_>>(),
+            parse_result.unwrap().grantee_user_ids().collect::<Vec<_>>(),
             ["b,o=b", "carol", "alice"]
         );
         assert_eq!(
@@ -550,9 +547,9 @@ mod tests {
 
     #[test]
     fn bucket_owner_enforced_disables_acls() {
-        let owner_enforced_controls = AclControls {
+        let owner_enforced_settings = BucketAclSettings {
             ownership: Ownership::BucketOwnerEnforced,
-            ..PERMISSIVE_CONTROLS
+            ..PERMISSIVE_SETTINGS
         };
         let owner_grant = parse_headers(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
         for requested_acl in [
@@ -562,7 +559,7 @@ mod tests {
             owner_grant,
         ] {
             assert_eq!(
-                owner_enforced_controls.resolve_new_object_acl(
+                owner_enforced_settings.resolve_new_object_acl(
                     &requested_acl,
                     Some("bob"),
                     "alice"
@@ -571,7 +568,7 @@ mod tests {
                 "{requested_acl:?}"
             );
             assert_eq!(
-                owner_enforced_controls.resolve_bucket_acl(&requested_acl, "alice"),
+                owner_enforced_settings.resolve_bucket_acl(&requested_acl, "alice"),
                 Ok(Acl::private("alice")),
                 "{requested_acl:?}"
             );
@@ -583,12 +580,12 @@ mod tests {
             other_user_grant,
         ] {
             assert_eq!(
-                owner_enforced_controls.resolve_new_object_acl(
+                owner_enforced_settings.resolve_new_object_acl(
                     &requested_acl,
                     Some("bob"),
                     "alice"
                 ),
-                Err(AclError::NotSupported),
+                Err(AclError::AclsDisabled),
                 "{requested_acl:?}"
             );
         }
@@ -614,7 +611,7 @@ mod tests {
             canned_acl("bucket-owner-read"),
         ] {
             assert_eq!(
-                PERMISSIVE_CONTROLS.resolve_new_object_acl(&requested_acl, Some("alice"), "alice"),
+                PERMISSIVE_SETTINGS.resolve_new_object_acl(&requested_acl, Some("alice"), "alice"),
                 Ok(Acl::private("alice"))
             );
         }
@@ -622,35 +619,36 @@ mod tests {
 
     #[test]
     fn ownership_setting_determines_object_owner() {
-        let owner_preferred_controls = AclControls {
+        let owner_preferred_settings = BucketAclSettings {
             ownership: Ownership::BucketOwnerPreferred,
-            ..PERMISSIVE_CONTROLS
+            ..PERMISSIVE_SETTINGS
         };
-        let object_owner = |controls: AclControls, requested_acl: &RequestedAcl, writer| {
-            controls
-                .resolve_new_object_acl(requested_acl, writer, "alice")
-                .unwrap()
-                .owner
-        };
+        let object_owner =
+            |settings: BucketAclSettings, requested_acl: &RequestedAcl, writer_id| {
+                settings
+                    .resolve_new_object_acl(requested_acl, writer_id, "alice")
+                    .unwrap()
+                    .owner_id
+            };
         let full_control_acl = canned_acl("bucket-owner-full-control");
         assert_eq!(
-            object_owner(owner_preferred_controls, &full_control_acl, Some("bob")),
+            object_owner(owner_preferred_settings, &full_control_acl, Some("bob")),
             "alice"
         );
         assert_eq!(
             object_owner(
-                owner_preferred_controls,
+                owner_preferred_settings,
                 &RequestedAcl::Unspecified,
                 Some("bob")
             ),
             "bob"
         );
         assert_eq!(
-            object_owner(PERMISSIVE_CONTROLS, &full_control_acl, Some("bob")),
+            object_owner(PERMISSIVE_SETTINGS, &full_control_acl, Some("bob")),
             "bob"
         );
         assert_eq!(
-            object_owner(PERMISSIVE_CONTROLS, &RequestedAcl::Unspecified, None),
+            object_owner(PERMISSIVE_SETTINGS, &RequestedAcl::Unspecified, None),
             "alice"
         );
         for name in [
@@ -665,29 +663,29 @@ mod tests {
 
     #[test]
     fn public_acls_can_be_blocked() {
-        let blocking_controls = AclControls {
+        let blocking_settings = BucketAclSettings {
             blocks_public_acls: true,
-            ..PERMISSIVE_CONTROLS
+            ..PERMISSIVE_SETTINGS
         };
-        for (name, is_public) in [
+        for (canned_name, is_public) in [
             ("public-read", true),
             ("authenticated-read", true),
             ("private", false),
             ("bucket-owner-read", false),
         ] {
             assert_eq!(
-                blocking_controls
-                    .resolve_new_object_acl(&canned_acl(name), Some("bob"), "alice")
+                blocking_settings
+                    .resolve_new_object_acl(&canned_acl(canned_name), Some("bob"), "alice")
                     .is_err(),
                 is_public,
-                "{name}"
+                "{canned_name}"
             );
             assert_eq!(
-                blocking_controls
-                    .resolve_bucket_acl(&canned_acl(name), "alice")
+                blocking_settings
+                    .resolve_bucket_acl(&canned_acl(canned_name), "alice")
                     .is_err(),
                 is_public,
-                "{name}"
+                "{canned_name}"
             );
         }
     }

@@ -36,7 +36,7 @@ impl BucketDefaults {
             .unwrap_or_default()
     }
 
-    pub fn to_text(&self) -> String {
+    pub fn to_document(&self) -> String {
         // Serializing an enum variant and a boolean cannot fail.
         serde_json::to_string(self).unwrap_or_default()
     }
@@ -53,7 +53,7 @@ mod tests {
             public_access_block: false,
         };
         assert_eq!(
-            BucketDefaults::from_document(Some(&permissive_defaults.to_text())),
+            BucketDefaults::from_document(Some(&permissive_defaults.to_document())),
             permissive_defaults
         );
         let defaults = BucketDefaults::default();

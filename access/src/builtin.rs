@@ -6,7 +6,7 @@ pub struct BuiltinPolicy {
     pub name: &'static str,
     pub description: &'static str,
     /// The JSON policy document.
-    pub text: &'static str,
+    pub policy_json: &'static str,
 }
 
 const ARN_PREFIX: &str = "arn:aws:iam::aws:policy/";
@@ -15,7 +15,7 @@ const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
     BuiltinPolicy {
         name: "AdministratorAccess",
         description: "Provides full access to all actions and resources.",
-        text: r#"{
+        policy_json: r#"{
     "Version": "2012-10-17",
     "Statement": [
         {
@@ -29,7 +29,7 @@ const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
     BuiltinPolicy {
         name: "AmazonS3FullAccess",
         description: "Provides full access to all buckets.",
-        text: r#"{
+        policy_json: r#"{
     "Version": "2012-10-17",
     "Statement": [
         {
@@ -43,7 +43,7 @@ const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
     BuiltinPolicy {
         name: "AmazonS3ReadOnlyAccess",
         description: "Provides read only access to all buckets.",
-        text: r#"{
+        policy_json: r#"{
     "Version": "2012-10-17",
     "Statement": [
         {
@@ -62,7 +62,7 @@ const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
         name: "AmazonS3WriteOnlyAccess",
         description: "Provides write access to objects in all buckets, without read, list or delete \
              access. Not an AWS managed policy.",
-        text: r#"{
+        policy_json: r#"{
     "Version": "2012-10-17",
     "Statement": [
         {
@@ -81,7 +81,7 @@ const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
     BuiltinPolicy {
         name: "IAMFullAccess",
         description: "Provides full access to users, groups, roles and policies.",
-        text: r#"{
+        policy_json: r#"{
     "Version": "2012-10-17",
     "Statement": [
         {
@@ -95,7 +95,7 @@ const BUILTIN_POLICIES: [BuiltinPolicy; 6] = [
     BuiltinPolicy {
         name: "IAMReadOnlyAccess",
         description: "Provides read only access to users, groups, roles and policies.",
-        text: r#"{
+        policy_json: r#"{
     "Version": "2012-10-17",
     "Statement": [
         {
@@ -122,10 +122,8 @@ pub fn all() -> &'static [BuiltinPolicy] {
 
 /// Looks up a built-in policy by name or ARN.
 pub fn find(name_or_arn: &str) -> Option<&'static BuiltinPolicy> {
-    let name_or_arn = name_or_arn.strip_prefix(ARN_PREFIX).unwrap_or(name_or_arn);
-    BUILTIN_POLICIES
-        .iter()
-        .find(|policy| policy.name == name_or_arn)
+    let name = name_or_arn.strip_prefix(ARN_PREFIX).unwrap_or(name_or_arn);
+    BUILTIN_POLICIES.iter().find(|policy| policy.name == name)
 }
 
 impl BuiltinPolicy {
@@ -143,7 +141,7 @@ mod tests {
     #[test]
     fn all_builtin_policies_parse_and_resolve() {
         for policy in all() {
-            Policy::parse_identity(policy.text).unwrap();
+            Policy::parse_identity(policy.policy_json).unwrap();
             assert_eq!(find(&policy.arn()), Some(policy));
             assert_eq!(find(policy.name), Some(policy));
         }

@@ -257,7 +257,7 @@ pub enum KeyAvailability {
     /// Only requests for these actions may supply the key.
     OnlyActions(&'static [&'static str]),
     /// No request supplies the key, because it belongs to an AWS feature that tenfour lacks.
-    Absent,
+    UnsupportedFeature,
     /// The key refers to a bucket tag. Bucket tags are not visible to policies.
     BucketTag,
 }
@@ -290,7 +290,7 @@ pub(crate) fn is_identity_provider_key(key: &str) -> bool {
 }
 
 /// Returns which requests supply the key, or `None` if it is not an S3 condition key.
-pub fn availability(key: &str) -> Option<KeyAvailability> {
+pub fn availability_of_key(key: &str) -> Option<KeyAvailability> {
     let is_listed_in = |known_keys: &[&str]| {
         known_keys
             .iter()
@@ -305,7 +305,7 @@ pub fn availability(key: &str) -> Option<KeyAvailability> {
     if is_session_claim || is_listed_in(GENERAL_KEYS) {
         Some(KeyAvailability::AnyAction)
     } else if is_listed_in(UNSUPPORTED_FEATURE_KEYS) {
-        Some(KeyAvailability::Absent)
+        Some(KeyAvailability::UnsupportedFeature)
     } else if is_listed_in(BUCKET_TAG_KEYS) {
         Some(KeyAvailability::BucketTag)
     } else {

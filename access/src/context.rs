@@ -3,9 +3,9 @@
 /// A request's condition keys and their values. Keys are compared without regard to case, as IAM
 /// does.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Context(Vec<(String, Vec<String>)>);
+pub struct ConditionContext(Vec<(String, Vec<String>)>);
 
-impl Context {
+impl ConditionContext {
     /// Adds a value to a key, such as `aws:SourceIp`.
     pub fn add(&mut self, key: &str, value: impl Into<String>) {
         let key = key.to_ascii_lowercase();

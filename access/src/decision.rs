@@ -20,7 +20,7 @@ pub struct ApplicablePolicies<'a> {
     pub permissions_boundary: Option<&'a NamedPolicy>,
     /// Policies that were passed when the temporary credentials were requested. If there are any,
     /// at least one of them must allow the request.
-    pub session: &'a [Arc<NamedPolicy>],
+    pub session_policies: &'a [Arc<NamedPolicy>],
     /// The bucket policy, or the role's trust policy.
     pub resource_policy: Option<&'a NamedPolicy>,
     /// Whether the requester owns the bucket. The owner needs no policy that allows the request.
@@ -82,9 +82,9 @@ impl fmt::Display for Decision {
 /// A federated user's *issuer* is the user who requested its token. The federated user is limited
 /// to the issuer's permissions, unless the resource policy names the federated user directly. An
 /// explicit deny for the issuer always applies to the federated user too.
-pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
+pub fn authorize_request(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
-    if is_root && policies.session.is_empty() {
+    if is_root && policies.session_policies.is_empty() {
         return Decision::allowed("root has full access");
     }
     let decision = with_prepared_request(request, |prepared_request| {
@@ -104,12 +104,12 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     let resource_policy_names_federated_user = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
         && with_prepared_request(request, |prepared_request| {
             matches!(
-                policies.find_resource_allow(prepared_request),
+                policies.find_resource_policy_allow(prepared_request),
                 Some((PrincipalMatch::Direct, _))
             )
         });
     let issuer_policies = ApplicablePolicies {
-        session: &[],
+        session_policies: &[],
         ..*policies
     };
     let issuer_decision = with_prepared_request(
@@ -197,19 +197,19 @@ fn evaluate_policies(
     }
     if is_root
         && let Some(denial) = policies
-            .session
+            .session_policies
             .iter()
             .find_map(|policy| find_explicit_deny_in(policy, prepared_request))
     {
         return denial;
     }
-    let allow_reason = if is_root {
+    let provisional_allow = if is_root {
         Ok("root has full access".into())
     } else {
         policies.find_provisional_allow(prepared_request)
     };
-    match allow_reason {
-        Err(decision) => decision,
+    match provisional_allow {
+        Err(final_decision) => final_decision,
         Ok(reason) => policies
             .find_boundary_or_session_denial(prepared_request)
             .unwrap_or(Decision {
@@ -222,12 +222,12 @@ fn evaluate_policies(
 /// Returns `action` in lower case. Does not allocate if the action fits in `buffer`, as all known
 /// actions do.
 fn lowercase_action<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
-    let Some(lowercase) = buffer.get_mut(..action.len()) else {
+    let Some(action_bytes) = buffer.get_mut(..action.len()) else {
         return action.to_ascii_lowercase().into();
     };
-    lowercase.copy_from_slice(action.as_bytes());
-    lowercase.make_ascii_lowercase();
-    String::from_utf8_lossy(lowercase)
+    action_bytes.copy_from_slice(action.as_bytes());
+    action_bytes.make_ascii_lowercase();
+    String::from_utf8_lossy(action_bytes)
 }
 
 /// A statement's label and its policy's name, formatted for use in [`Decision::reason`].
@@ -268,7 +268,7 @@ impl ApplicablePolicies<'_> {
         let identity_and_session_policies = self
             .identity_policies
             .iter()
-            .chain(self.session)
+            .chain(self.session_policies)
             .map(|policy| &**policy);
         self.resource_policy
             .into_iter()
@@ -298,8 +298,8 @@ impl ApplicablePolicies<'_> {
                 .request
                 .resource
                 .starts_with("arn:aws:sts::");
-        let resource_match = self.find_resource_allow(prepared_request);
-        match resource_match {
+        let resource_policy_allow = self.find_resource_policy_allow(prepared_request);
+        match resource_policy_allow {
             Some((PrincipalMatch::Direct | PrincipalMatch::Wildcard, statement))
                 if self.resource_allow_is_final(prepared_request) =>
             {
@@ -337,7 +337,7 @@ impl ApplicablePolicies<'_> {
         {
             return Ok(statement.to_string());
         }
-        match (self.acl_allow_reason, resource_match) {
+        match (self.acl_allow_reason, resource_policy_allow) {
             (Some(acl_reason), _) if !needs_trust_policy => Ok(acl_reason.to_owned()),
             (_, Some((_, statement))) => Err(Decision::denied(format!(
                 "no policy allows the request: {statement} only delegates to the requester's \
@@ -349,7 +349,7 @@ impl ApplicablePolicies<'_> {
 
     /// Returns the statement of the resource policy that allows the request. Returns `None` if
     /// there is none, or if `restrict_public_buckets` disables the policy for this requester.
-    fn find_resource_allow(
+    fn find_resource_policy_allow(
         &self,
         prepared_request: &PreparedRequest<'_>,
     ) -> Option<(PrincipalMatch, StatementDescription<'_>)> {
@@ -370,7 +370,7 @@ impl ApplicablePolicies<'_> {
     /// Call this only for a statement whose principal is the requester itself or `*`.
     fn resource_allow_is_final(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let kind = prepared_request.request.principal.kind;
-        self.session.is_empty()
+        self.session_policies.is_empty()
             || matches!(
                 kind,
                 PrincipalKind::AssumedRole | PrincipalKind::FederatedUser
@@ -393,10 +393,12 @@ impl ApplicablePolicies<'_> {
                 boundary.name
             )));
         }
-        let first_session_policy = self
-            .session
-            .first()
-            .filter(|_| !self.session.iter().any(|policy| is_allowed_by(policy)))?;
+        let first_session_policy = self.session_policies.first().filter(|_| {
+            !self
+                .session_policies
+                .iter()
+                .any(|policy| is_allowed_by(policy))
+        })?;
         Some(Decision::denied(format!(
             "{} does not allow the request",
             first_session_policy.name
@@ -407,7 +409,7 @@ impl ApplicablePolicies<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ACCOUNT_ID, Context, Policy, Principal};
+    use crate::{ACCOUNT_ID, ConditionContext, Policy, Principal};
 
     fn user(name: &str) -> Principal {
         Principal {
@@ -416,7 +418,7 @@ mod tests {
             role_arn: None,
             issuer: None,
             id: format!("AIDA{name}"),
-            name: Some(name.to_owned()),
+            user_name: Some(name.to_owned()),
             canonical_id: Some(name.to_owned()),
         }
     }
@@ -439,8 +441,8 @@ mod tests {
     }
 
     fn decide_get_object(policies: &ApplicablePolicies<'_>, principal: &Principal) -> Decision {
-        let (context, resource) = (Context::default(), "arn:aws:s3:::data/a");
-        decide(
+        let (context, resource) = (ConditionContext::default(), "arn:aws:s3:::data/a");
+        authorize_request(
             policies,
             &Request {
                 principal,
@@ -455,10 +457,10 @@ mod tests {
     fn decision_reason_names_the_deciding_statement() {
         let read_statement =
             r#"{"Sid": "ReadOnly", "Effect": "Allow", "Action": "s3:Get*", "Resource": "*"}"#;
-        let policies = [identity_policy(read_statement)];
+        let identity_policies = [identity_policy(read_statement)];
         let decision = decide_get_object(
             &ApplicablePolicies {
-                identity_policies: &policies,
+                identity_policies: &identity_policies,
                 ..ApplicablePolicies::default()
             },
             &user("alice"),
@@ -468,10 +470,10 @@ mod tests {
             r#"allowed: statement "ReadOnly" of policy P of the user alice"#
         );
         let deny_statement = r#"{"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}"#;
-        let policy = bucket_policy(deny_statement);
+        let denying_bucket_policy = bucket_policy(deny_statement);
         let policies = ApplicablePolicies {
-            identity_policies: &policies,
-            resource_policy: Some(&policy),
+            identity_policies: &identity_policies,
+            resource_policy: Some(&denying_bucket_policy),
             is_bucket_owner: true,
             ..ApplicablePolicies::default()
         };

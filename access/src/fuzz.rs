@@ -2,7 +2,8 @@
 //! `fuzz/corpus`.
 
 use crate::{
-    ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
+    ApplicablePolicies, ConditionContext, NamedPolicy, Policy, Principal, PrincipalKind, Request,
+    authorize_request,
 };
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ pub fn policy(bytes: &[u8]) -> bool {
     let is_valid_policy = identity_policy.is_ok() || resource_policy.is_ok();
     for principal in [anonymous_principal(), user_principal()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
-            check_invariants(
+            check_decision_invariants(
                 identity_policy.as_ref().ok(),
                 resource_policy.as_ref().ok(),
                 &principal,
@@ -53,18 +54,18 @@ fn user_principal() -> Principal {
         role_arn: None,
         issuer: None,
         id: to_owned("AIDAALICE"),
-        name: Some(to_owned("alice")),
+        user_name: Some(to_owned("alice")),
         canonical_id: Some(to_owned("alice")),
     }
 }
 
-fn check_invariants(
+fn check_decision_invariants(
     identity_policy: Option<&Policy>,
     resource_policy: Option<&Policy>,
     principal: &Principal,
     action: &str,
 ) {
-    let mut context = Context::default();
+    let mut context = ConditionContext::default();
     let context_entries = [
         ("aws:SourceIp", "10.0.0.1"),
         ("s3:prefix", "home/alice/"),
@@ -96,11 +97,11 @@ fn check_invariants(
         resource: "arn:aws:s3:::data/home/alice/a",
         context: &context,
     };
-    let decision = decide(&applicable_policies, &request);
-    assert_eq!(decide(&applicable_policies, &request), decision);
+    let decision = authorize_request(&applicable_policies, &request);
+    assert_eq!(authorize_request(&applicable_policies, &request), decision);
     let uppercase_action = action.to_uppercase();
     assert_eq!(
-        decide(
+        authorize_request(
             &applicable_policies,
             &Request {
                 action: &uppercase_action,
@@ -111,7 +112,7 @@ fn check_invariants(
         "actions must be case-insensitive"
     );
     let is_explicit_deny = decision.reason.starts_with("statement ") && !decision.is_allowed;
-    let decision_with_ownership_and_acl = decide(
+    let decision_with_ownership_and_acl = authorize_request(
         &ApplicablePolicies {
             is_bucket_owner: true,
             acl_allow_reason: Some("a grant"),
@@ -132,7 +133,7 @@ fn check_invariants(
         ..applicable_policies
     };
     assert_eq!(
-        decide(&policies_with_boundary, &request).is_allowed,
+        authorize_request(&policies_with_boundary, &request).is_allowed,
         decision.is_allowed,
         "using a policy as its own permissions boundary must not change the decision"
     );
@@ -149,8 +150,10 @@ mod tests {
 
     #[test]
     fn corpus_satisfies_invariants() {
-        let builtin_policy = crate::builtin::find("AmazonS3ReadOnlyAccess").unwrap().text;
-        let home_policy = r#"{"Version": "2012-10-17", "Statement": [
+        let builtin_policy = crate::builtin::find("AmazonS3ReadOnlyAccess")
+            .unwrap()
+            .policy_json;
+        let home_directory_policy = r#"{"Version": "2012-10-17", "Statement": [
             {"Sid": "List", "Effect": "Allow", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::data",
              "Condition": {"StringLike": {"s3:prefix": ["", "home/", "home/${aws:username}/"]}, "Bool": {"aws:SecureTransport": true}}},
             {"Effect": "Deny", "NotAction": ["s3:Get*", "s3:?ist*"], "NotResource": "arn:aws:s3:::data/home/${aws:username, 'nobody'}/*",
@@ -164,7 +167,7 @@ mod tests {
             "Condition": {"StringEquals": {"id.example.com:aud": "sts.amazonaws.com"}}}]}"#;
         let seeds = [
             ("builtin", builtin_policy),
-            ("home", home_policy),
+            ("home", home_directory_policy),
             ("bucket", bucket_policy),
             ("trust", trust_policy),
         ];

@@ -24,8 +24,10 @@ pub mod request;
 pub mod session;
 
 pub use acl::Acl;
-pub use context::Context;
-pub use decision::{ApplicablePolicies, Decision, MatchedStatement, decide, matching_statements};
+pub use context::ConditionContext;
+pub use decision::{
+    ApplicablePolicies, Decision, MatchedStatement, authorize_request, matching_statements,
+};
 pub use directory::{Credential, Directory, Identity};
 pub use policy::{NamedPolicy, Network, Policy, PolicyError};
 pub use principal::{ACCOUNT_ID, Principal, PrincipalKind};

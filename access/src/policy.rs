@@ -106,13 +106,13 @@ impl Policy {
                 (name, _) => return Err(PolicyError(format!("Unknown field {name}"))),
             }
         }
-        let statement_element = match statement_element {
+        let statements_json = match statement_element {
             Some(Json::List(list)) => &list[..],
             Some(statement) => std::slice::from_ref(statement),
             None => return Err(PolicyError("Missing required field Statement".to_owned())),
         };
         Ok(Self::from_statements(
-            statement_element,
+            statements_json,
             kind,
             supports_variables,
         )?)
@@ -127,11 +127,13 @@ impl Policy {
             return Err(ParseError::new("Statement is empty!"));
         }
         let mut parsed_statements: Vec<Statement> = Vec::with_capacity(statements_json.len());
-        for (position, statement_json) in (1..).zip(statements_json) {
-            let add_location =
-                |error: ParseError| error.prepend_location(format_args!("Statement[{position}]"));
-            let statement = Statement::parse(statement_json, position, kind, supports_variables)
-                .map_err(add_location)?;
+        for (statement_number, statement_json) in (1..).zip(statements_json) {
+            let add_location = |error: ParseError| {
+                error.prepend_location(format_args!("Statement[{statement_number}]"))
+            };
+            let statement =
+                Statement::parse(statement_json, statement_number, kind, supports_variables)
+                    .map_err(add_location)?;
             if statement.sid.is_some()
                 && parsed_statements
                     .iter()
@@ -164,7 +166,7 @@ impl Policy {
             .statements
             .iter_mut()
             .filter_map(|statement| statement.principals.as_mut());
-        for principal in principal_elements.flat_map(|element| element.list.iter_mut()) {
+        for principal in principal_elements.flat_map(|element| element.entries.iter_mut()) {
             if let PolicyPrincipal::Arn(arn) = principal
                 && let Some(id) = ids_by_arn.get(&**arn)
             {
@@ -177,17 +179,17 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` statement names `arn` without being bound to the principal's unique id (see
+    /// Whether a `Deny` statement names `user_arn` without being bound to the principal's unique id (see
     /// `with_principal_ids`). Such a statement would stop applying if the user were renamed.
-    pub fn has_unbound_deny(&self, arn: &str) -> bool {
+    pub fn has_unbound_deny(&self, user_arn: &str) -> bool {
         let principal_elements = self.statements[..self.deny_count]
             .iter()
             .filter_map(|statement| statement.principals.as_ref());
         let mut principals = principal_elements
             .filter(|element| !element.is_negated)
-            .flat_map(|element| &element.list);
+            .flat_map(|element| &element.entries);
         principals
-            .any(|principal| matches!(principal, PolicyPrincipal::Arn(principal_arn) if **principal_arn == *arn))
+            .any(|principal| matches!(principal, PolicyPrincipal::Arn(principal_arn) if **principal_arn == *user_arn))
     }
 
     /// The entries of all `Principal` and `NotPrincipal` elements.
@@ -195,7 +197,7 @@ impl Policy {
         self.statements
             .iter()
             .filter_map(|statement| statement.principals.as_ref())
-            .flat_map(|element| &element.list)
+            .flat_map(|element| &element.entries)
     }
 
     /// Whether the policy is public, as S3 defines it for `GetBucketPolicyStatus` and Block Public
@@ -249,7 +251,8 @@ impl Policy {
             }
             let principal_match = statement.principal_match(&prepared_request.request);
             if let Some(principal_match) = principal_match.filter(|principal_match| {
-                best_match.is_none_or(|(strongest_match, _)| *principal_match > strongest_match)
+                best_match
+                    .is_none_or(|(best_principal_match, _)| *principal_match > best_principal_match)
             }) {
                 best_match = Some((principal_match, &statement.label));
                 if principal_match == PrincipalMatch::Direct {

@@ -41,7 +41,7 @@ pub struct Principal {
     /// The value of `aws:userid`: a user's unique id, or `ROLE-ID:SESSION` for a role session.
     pub id: String,
     /// The value of `aws:username`. Only users have one.
-    pub name: Option<String>,
+    pub user_name: Option<String>,
     /// The S3 canonical user id, which identifies the principal in ACLs and as the owner of its
     /// buckets. In tenfour, this is an access key id.
     pub canonical_id: Option<String>,
@@ -56,7 +56,7 @@ impl Principal {
             role_arn: None,
             issuer: None,
             id: "anonymous".to_owned(),
-            name: None,
+            user_name: None,
             canonical_id: None,
         }
     }

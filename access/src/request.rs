@@ -1,6 +1,6 @@
 //! The request that policies are evaluated against.
 
-use crate::{ACCOUNT_ID, Context, Principal, PrincipalKind};
+use crate::{ACCOUNT_ID, ConditionContext, Principal, PrincipalKind};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
@@ -11,7 +11,7 @@ pub struct Request<'a> {
     /// specific resource.
     pub resource: &'a str,
     /// The request's condition keys and their values.
-    pub context: &'a Context,
+    pub context: &'a ConditionContext,
 }
 
 /// The values of a condition key.
@@ -54,7 +54,7 @@ impl<'a> Request<'a> {
         let is_service = principal.kind == PrincipalKind::Service;
         let is_anonymous = principal.kind == PrincipalKind::Anonymous;
         let value = match global_key_name {
-            "username" => principal.name.as_deref(),
+            "username" => principal.user_name.as_deref(),
             "userid" => Some(principal.id.as_str()),
             "principalarn" => principal
                 .role_arn

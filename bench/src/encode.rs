@@ -153,20 +153,20 @@ mod tests {
             json: Some(path.clone()),
         };
         run(&arguments).unwrap();
-        let document: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
-        assert!(!document["machine"].as_str().unwrap().is_empty());
-        let rows = document["rows"].as_array().unwrap();
+        let json_report: Value = serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
+        assert!(!json_report["machine"].as_str().unwrap().is_empty());
+        let rows = json_report["rows"].as_array().unwrap();
         for codec in tenfour_erasure::all_codecs() {
-            let name = codec.name().to_owned();
-            let name = if name == "reed-solomon-erasure" {
-                name
+            let codec_name = codec.name().to_owned();
+            let kernel_name = if codec_name == "reed-solomon-erasure" {
+                codec_name
             } else {
-                format!("tenfour-{name}")
+                format!("tenfour-{codec_name}")
             };
             for operation in ["encode", "encode+crc", "reconstruct1", "reconstruct4"] {
                 let matching_rows = rows
                     .iter()
-                    .filter(|row| row["kernel"] == name && row["op"] == operation);
+                    .filter(|row| row["kernel"] == kernel_name && row["op"] == operation);
                 let cache_states: Vec<_> = matching_rows
                     .map(|row| {
                         assert_eq!(row["shard_bytes"], 4096);
@@ -176,7 +176,7 @@ mod tests {
                         row["residency"].as_str().unwrap()
                     })
                     .collect();
-                assert_eq!(cache_states, ["warm", "cold"], "{name} {operation}");
+                assert_eq!(cache_states, ["warm", "cold"], "{kernel_name} {operation}");
             }
         }
     }

@@ -66,25 +66,25 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
         &costs.iter().map(format_row).collect::<Vec<_>>(),
     );
     if let Some(path) = &arguments.json {
-        let document = serde_json::json!({ "rows": costs });
-        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+        let json_report = serde_json::json!({ "rows": costs });
+        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
 
-/// Times `work`, which returns the number of operations that it ran. Returns the mean cost of one
+/// Times `run_operations`, which returns the number of operations that it ran. Returns the mean cost of one
 /// operation.
 fn measure_mean_cost(
     name: &'static str,
-    work: impl FnOnce() -> io::Result<usize>,
+    run_operations: impl FnOnce() -> io::Result<usize>,
 ) -> io::Result<OperationCost> {
     let read_process_cpu_us = || {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
     };
     let (start_time, initial_cpu_us) = (Instant::now(), read_process_cpu_us());
-    let operation_count = work()? as f64;
+    let operation_count = run_operations()? as f64;
     Ok(OperationCost {
         name,
         elapsed_us: start_time.elapsed().as_secs_f64() * 1e6 / operation_count,
@@ -161,23 +161,23 @@ fn measure_ping_pong<S: Read + Write + Send>(
     })
 }
 
-/// Runs `transfer` with a block-aligned buffer of 1 MiB.
-fn with_aligned_buffer<T>(transfer: impl FnOnce(&mut [u8]) -> T) -> T {
+/// Runs `use_buffer` with a block-aligned buffer of 1 MiB.
+fn with_aligned_buffer<T>(use_buffer: impl FnOnce(&mut [u8]) -> T) -> T {
     let mut memory = vec![0x5a; MIB + BLOCK_BYTES];
     let aligned_offset = memory.as_ptr().align_offset(BLOCK_BYTES);
-    transfer(&mut memory[aligned_offset..aligned_offset + MIB])
+    use_buffer(&mut memory[aligned_offset..aligned_offset + MIB])
 }
 
-/// Calls `transfer` on every 1 MiB chunk of the file, from `DISK_THREADS` threads. Returns the
+/// Calls `read_or_write` on every 1 MiB chunk of the file, from `DISK_THREADS` threads. Returns the
 /// number of chunks.
 fn transfer_file_in_parallel(
-    transfer: impl Fn(&mut [u8], u64) -> io::Result<()> + Sync,
+    read_or_write: impl Fn(&mut [u8], u64) -> io::Result<()> + Sync,
 ) -> io::Result<usize> {
     let run_thread = |first_chunk_index: usize| {
         let mut offsets = (first_chunk_index..DATA_SET_MIB)
             .step_by(DISK_THREADS)
             .map(|chunk_index| (chunk_index * MIB) as u64);
-        with_aligned_buffer(|buffer| offsets.try_for_each(|offset| transfer(buffer, offset)))
+        with_aligned_buffer(|buffer| offsets.try_for_each(|offset| read_or_write(buffer, offset)))
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..DISK_THREADS)

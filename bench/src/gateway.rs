@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use tenfour_client::S3;
 use tenfour_daemon::config::{self, Credentials, GatewayFile};
 use tenfour_daemon::connect::read_local_cluster_section;
-use tenfour_daemon::hosts::listen_address;
-use tenfour_daemon::local::layout::counter_sockets;
+use tenfour_daemon::hosts::resolve_listen_address;
+use tenfour_daemon::local::layout::metrics_sockets;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_rdma::{Endpoint, Fabric, Provider};
 
@@ -78,7 +78,7 @@ pub(super) struct BenchGateway {
     pub(super) rdma_endpoints: Vec<Endpoint>,
     pub(super) region: String,
     pub(super) credentials: Credentials,
-    pub(super) processes: MeasuredProcesses,
+    pub(super) server_processes: MeasuredProcesses,
     local_cluster_dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
     bucket_name: String,
@@ -102,7 +102,7 @@ impl BenchGateway {
                 {
                     bail!(
                         "--fabric {provider}: the gateway does not serve S3 over this transport{}",
-                        gateway.enable_rdma_hint()
+                        gateway.missing_rdma_hint()
                     );
                 }
             }
@@ -118,12 +118,13 @@ impl BenchGateway {
         read_local_cluster_section(dir)?
             .timeout_scale
             .set_for_process();
-        let gateway_config: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
+        let gateway_config: GatewayFile =
+            config::read_toml_file(&dir.join("gateway-1").join("config.toml"))?;
         let rdma_listeners = match gateway_config.rdma_listen.is_empty() {
             true => Vec::new(),
             false => Fabric::Auto.listen_endpoints(&gateway_config.rdma_listen)?,
         };
-        let credentials = config::read(&dir.join("credentials"))?;
+        let credentials = config::read_toml_file(&dir.join("credentials"))?;
         let scheme = if gateway_config.tls.is_some() {
             "https"
         } else {
@@ -133,7 +134,7 @@ impl BenchGateway {
         Ok(Self {
             http_endpoint: format!(
                 "{scheme}://{}",
-                connectable_address(listen_address(&gateway_config.listen)?)
+                connectable_address(resolve_listen_address(&gateway_config.listen)?)
             ),
             rdma_endpoints: rdma_listeners
                 .into_iter()
@@ -141,7 +142,7 @@ impl BenchGateway {
                 .collect(),
             region: gateway_config.region,
             credentials,
-            processes: MeasuredProcesses::from_cluster(dir)?,
+            server_processes: MeasuredProcesses::from_cluster(dir)?,
             local_cluster_dir: Some(dir.to_owned()),
             ca_bundle: certificate_path.or_else(|| arguments.ca_bundle.clone()),
             bucket_name: arguments.bucket.clone(),
@@ -167,7 +168,7 @@ impl BenchGateway {
                 access_key,
                 secret_key,
             },
-            processes: MeasuredProcesses::from_pids(&arguments.pids)?,
+            server_processes: MeasuredProcesses::from_pids(&arguments.pids)?,
             local_cluster_dir: None,
             ca_bundle: arguments.ca_bundle.clone(),
             bucket_name: arguments.bucket.clone(),
@@ -177,14 +178,17 @@ impl BenchGateway {
     /// Fails unless the gateway serves S3 over RDMA.
     pub(super) fn require_rdma(&self) -> Result<()> {
         match self.rdma_endpoints.is_empty() {
-            true => bail!("the benchmark needs an endpoint for S3 over RDMA{}", self.enable_rdma_hint()),
+            true => bail!(
+                "the benchmark needs an endpoint for S3 over RDMA{}",
+                self.missing_rdma_hint()
+            ),
             false => Ok(()),
         }
     }
 
     /// Returns an error message suffix that explains how to enable S3 over RDMA, or an empty string
     /// if the gateway already has RDMA endpoints.
-    fn enable_rdma_hint(&self) -> String {
+    fn missing_rdma_hint(&self) -> String {
         match &self.local_cluster_dir {
             _ if !self.rdma_endpoints.is_empty() => String::new(),
             Some(dir) => {
@@ -234,7 +238,7 @@ impl BenchGateway {
     /// empty if the gateway is not part of a local cluster.
     pub(super) async fn read_counter_totals(&self) -> Result<Counters> {
         match &self.local_cluster_dir {
-            Some(dir) => Ok(counters::read_totals(&counter_sockets(dir)?)
+            Some(dir) => Ok(counters::read_totals(&metrics_sockets(dir)?)
                 .await
                 .unwrap_or_default()),
             None => Ok(Counters::new()),

@@ -112,7 +112,7 @@ pub async fn run(command: BenchCommand) -> Result<()> {
 
 /// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
-pub struct Endpoint {
+pub struct S3EndpointArguments {
     /// The S3 endpoint, http:// or https://.
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:9000")]
     pub endpoint: String,
@@ -144,16 +144,16 @@ pub struct Endpoint {
     pub secret_key: String,
 }
 
-impl Endpoint {
+impl S3EndpointArguments {
     async fn create_bucket_and_client(&self) -> Result<S3> {
-        let (endpoint, keys) = (&self.endpoint, (&self.access_key, &self.secret_key));
+        let (endpoint, credentials) = (&self.endpoint, (&self.access_key, &self.secret_key));
         let ca_bundle = self.ca_bundle.as_deref();
         let client = S3::with_ca_bundle(
             endpoint,
             &self.region,
             &self.bucket,
-            keys.0,
-            keys.1,
+            credentials.0,
+            credentials.1,
             ca_bundle,
         )?;
         client.create_bucket().await.with_context(|| {

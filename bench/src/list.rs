@@ -1,7 +1,7 @@
 //! `tenfour bench list`: times LIST with a delimiter as the number of keys under a few common
 //! prefixes grows.
 
-use super::Endpoint;
+use super::S3EndpointArguments;
 use anyhow::{Result, bail};
 use indicatif::ProgressBar;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const LISTINGS_PER_KEY_COUNT: usize = 21;
 #[derive(clap::Args, Clone, Debug)]
 pub struct ListArguments {
     #[command(flatten)]
-    endpoint: Endpoint,
+    endpoint: S3EndpointArguments,
     /// Number of keys (empty objects). The listing is timed at 1%, 10% and 100% of them.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     keys: u64,
@@ -104,7 +104,7 @@ pub(super) async fn store_empty_objects(
 async fn measure_listings(
     client: &S3,
     stored_key_count: u64,
-    prefix_count: u64,
+    expected_prefix_count: u64,
 ) -> Result<Vec<String>> {
     let mut delimiter_listing_times = Vec::new();
     let mut page_times = Vec::new();
@@ -112,9 +112,9 @@ async fn measure_listings(
         let start_time = Instant::now();
         let listing = client.list(LIST_KEY_PREFIX, Some("/"), None).await?;
         delimiter_listing_times.push(start_time.elapsed());
-        if listing.prefixes.len() as u64 != prefix_count || !listing.objects.is_empty() {
+        if listing.prefixes.len() as u64 != expected_prefix_count || !listing.objects.is_empty() {
             bail!(
-                "the listing returned {} common prefixes and {} keys; expected {prefix_count} \
+                "the listing returned {} common prefixes and {} keys; expected {expected_prefix_count} \
                  prefixes and no keys",
                 listing.prefixes.len(),
                 listing.objects.len()

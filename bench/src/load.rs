@@ -6,7 +6,7 @@
 //! use low. The generator still shares the machine with the servers, so the measured rates are
 //! lower bounds.
 
-use super::cost::Cost;
+use super::cost::OperationCost;
 use super::processes::{CpuSecondsByRole, MeasuredProcesses};
 use anyhow::Result;
 use hdrhistogram::Histogram;
@@ -21,11 +21,11 @@ use tenfour_report::units::ByteSize;
 const KEY_COUNT_MAX: u64 = 4096;
 /// Stride with which GETs visit the keys. Because it is a prime larger than any key count, each
 /// pass reads every object exactly once, in scattered order.
-const SHUFFLE_PRIME: u64 = 2_654_435_761;
+const GET_KEY_STRIDE: u64 = 2_654_435_761;
 /// Maximum total size of the objects of one measurement.
 const STORED_BYTES_MAX: u64 = 4 << 30;
 /// A worker stops after this many failures.
-const FAILURES_MAX: u64 = 100;
+const WORKER_FAILURES_MAX: u64 = 100;
 /// Bodies up to this size are built in memory. Larger bodies are generated while they are sent.
 const BUFFERED_BODY_BYTES_MAX: u64 = 64 << 10;
 
@@ -46,13 +46,13 @@ impl Operation {
 
 /// How long a load run lasts.
 #[derive(Clone, Copy)]
-pub(super) enum Length {
+pub(super) enum RunLength {
     Time(Duration),
     /// Until one request has been sent for each object in the [`ObjectSet`].
     OnePass,
 }
 
-impl From<Duration> for Length {
+impl From<Duration> for RunLength {
     fn from(duration: Duration) -> Self {
         Self::Time(duration)
     }
@@ -143,7 +143,7 @@ impl ObjectSet {
     }
 
     /// Sends one request and returns its latency.
-    async fn timed_request<W: LoadClient>(
+    async fn send_timed_request<W: LoadClient>(
         &self,
         client: &mut W,
         operation: Operation,
@@ -183,8 +183,9 @@ impl ObjectSet {
             Operation::Put => self.put_count.fetch_add(1, Ordering::Relaxed) % self.key_count,
             Operation::Get => {
                 let stored_count = self.stored_count.load(Ordering::Relaxed).max(1);
-                let position = self.get_count.fetch_add(1, Ordering::Relaxed) % stored_count;
-                position * SHUFFLE_PRIME % stored_count
+                let position_in_pass =
+                    self.get_count.fetch_add(1, Ordering::Relaxed) % stored_count;
+                position_in_pass * GET_KEY_STRIDE % stored_count
             }
         }
     }
@@ -195,7 +196,7 @@ impl ObjectSet {
 }
 
 /// Results of a load run.
-pub(super) struct Measurement {
+pub(super) struct LoadMeasurement {
     pub(super) elapsed_seconds: f64,
     pub(super) latency_ns: Histogram<u64>,
     pub(super) failure_count: u64,
@@ -205,7 +206,7 @@ pub(super) struct Measurement {
     pub(super) client_cpu_seconds: f64,
 }
 
-impl Measurement {
+impl LoadMeasurement {
     pub(super) fn empty() -> Result<Self> {
         Ok(Self {
             elapsed_seconds: 0.0,
@@ -254,20 +255,20 @@ pub(super) async fn run<W: LoadClient>(
     operation: Operation,
     objects: &ObjectSet,
     clients: Vec<W>,
-    run_length: impl Into<Length>,
-    processes: &MeasuredProcesses,
-) -> Result<(Measurement, Vec<W>)> {
+    run_length: impl Into<RunLength>,
+    server_processes: &MeasuredProcesses,
+) -> Result<(LoadMeasurement, Vec<W>)> {
     let run_length = run_length.into();
     let run_workers = async {
-        let mut measurement = Measurement::empty()?;
+        let mut measurement = LoadMeasurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());
         let (start_time, request_count) = (Instant::now(), Arc::new(AtomicU64::new(0)));
         let mut workers = tokio::task::JoinSet::new();
         for client in clients {
             let (request_count, key_count) = (request_count.clone(), objects.key_count);
             let should_continue = move || match run_length {
-                Length::Time(duration) => start_time.elapsed() < duration,
-                Length::OnePass => request_count.fetch_add(1, Ordering::Relaxed) < key_count,
+                RunLength::Time(duration) => start_time.elapsed() < duration,
+                RunLength::OnePass => request_count.fetch_add(1, Ordering::Relaxed) < key_count,
             };
             workers.spawn(run_worker(
                 client,
@@ -283,7 +284,8 @@ pub(super) async fn run<W: LoadClient>(
         }
         anyhow::Ok((measurement, idle_clients))
     };
-    let ((mut measurement, idle_clients), cost) = Cost::measure(processes, run_workers).await?;
+    let ((mut measurement, idle_clients), cost) =
+        OperationCost::measure(server_processes, run_workers).await?;
     measurement.elapsed_seconds = cost.elapsed_seconds;
     measurement.client_cpu_seconds = cost.client_cpu_seconds;
     measurement.server_cpu_by_role = cost.server_cpu_seconds_by_role;
@@ -295,10 +297,10 @@ async fn run_worker<W: LoadClient>(
     operation: Operation,
     objects: ObjectSet,
     should_continue: impl Fn() -> bool,
-) -> Result<(W, Measurement)> {
-    let mut worker_measurement = Measurement::empty()?;
-    while worker_measurement.failure_count < FAILURES_MAX && should_continue() {
-        match objects.timed_request(&mut client, operation).await {
+) -> Result<(W, LoadMeasurement)> {
+    let mut worker_measurement = LoadMeasurement::empty()?;
+    while worker_measurement.failure_count < WORKER_FAILURES_MAX && should_continue() {
+        match objects.send_timed_request(&mut client, operation).await {
             Ok(elapsed) => worker_measurement
                 .latency_ns
                 .record(elapsed.as_nanos() as u64)?,

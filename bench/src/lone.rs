@@ -9,7 +9,7 @@
 //! The clusters take turns running short rounds, so that background load affects both equally. A
 //! cluster's CPU time is what its server processes use during its own rounds.
 
-use super::cost::Cost;
+use super::cost::OperationCost;
 use super::processes::MeasuredProcesses;
 use super::temporary;
 use anyhow::{Context, Result, ensure};
@@ -61,7 +61,7 @@ pub struct LoneArguments {
 struct BenchCluster<'a> {
     cluster: &'a LocalCluster,
     client: S3,
-    processes: MeasuredProcesses,
+    server_processes: MeasuredProcesses,
 }
 
 /// Times summed over all rounds, for one object size on one cluster.
@@ -79,10 +79,10 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
         "--sizes must not include 0"
     );
     let dir = temporary::create_temp_dir(arguments.dir.as_deref())?;
-    let start_cluster = async |name: &str, level: Level| {
+    let start_cluster = async |name: &str, max_feature_level: Level| {
         // Cap the feature level for this process. `LocalCluster::start` writes the cap into the new
         // cluster's configuration files.
-        level.set_process_max();
+        max_feature_level.set_process_max();
         let options = temporary::cluster_options(&arguments.fabric, "md5")?;
         LocalCluster::start(&dir.path().join(name), options, false).await
     };
@@ -115,7 +115,7 @@ async fn compare_and_print(
     let (mut rows, object_count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
     for (size_index, size) in arguments.sizes.iter().enumerate() {
         let mut totals = [TotalTimes::default(), TotalTimes::default()];
-        let used_bytes_before = used_bytes_per_cluster(&bench_clusters).await?;
+        let used_bytes_before = fetch_used_bytes(&bench_clusters).await?;
         for round_index in 0..arguments.rounds {
             for (bench_cluster, totals) in bench_clusters.iter().zip(&mut totals) {
                 let objects = (0..arguments.objects).map(|object_number| {
@@ -129,7 +129,7 @@ async fn compare_and_print(
                     .await?;
             }
         }
-        let used_bytes_after = used_bytes_per_cluster(&bench_clusters).await?;
+        let used_bytes_after = fetch_used_bytes(&bench_clusters).await?;
         let full_stripe_put_cpu_seconds = totals[0].put_cpu_seconds;
         for (cluster_index, (bench_cluster, totals)) in
             bench_clusters.iter().zip(&totals).enumerate()
@@ -138,7 +138,7 @@ async fn compare_and_print(
                 used_bytes_after[cluster_index].saturating_sub(used_bytes_before[cluster_index]);
             rows.push(vec![
                 size.to_string(),
-                bench_cluster.stripe_shapes(size.0).await?,
+                bench_cluster.fetch_stripe_shapes(size.0).await?,
                 format!("{:.2}", totals.put_seconds * 1e3 / object_count),
                 format!("{:.0}", totals.put_cpu_seconds * 1e6 / object_count),
                 format!(
@@ -165,7 +165,7 @@ async fn compare_and_print(
     Ok(())
 }
 
-async fn used_bytes_per_cluster(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
+async fn fetch_used_bytes(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
     sleep(USAGE_REPORT_DELAY.scaled()).await;
     let mut used_bytes = Vec::new();
     for bench_cluster in bench_clusters {
@@ -177,7 +177,7 @@ async fn used_bytes_per_cluster(bench_clusters: &[BenchCluster<'_>]) -> Result<V
 
 impl<'a> BenchCluster<'a> {
     async fn new(cluster: &'a LocalCluster) -> Result<Self> {
-        let (credentials, endpoints) = (cluster.credentials(), cluster.endpoints());
+        let (credentials, endpoints) = (cluster.credentials(), cluster.s3_endpoints());
         let endpoint = endpoints
             .first()
             .context("the benchmark's cluster has no gateway")?;
@@ -190,11 +190,11 @@ impl<'a> BenchCluster<'a> {
             &credentials.secret_key,
         )?;
         client.create_bucket().await?;
-        let processes = MeasuredProcesses::from_cluster(&cluster.layout.root)?;
+        let server_processes = MeasuredProcesses::from_cluster(&cluster.layout.cluster_dir)?;
         Ok(Self {
             cluster,
             client,
-            processes,
+            server_processes,
         })
     }
 
@@ -210,7 +210,7 @@ impl<'a> BenchCluster<'a> {
             }
             Ok(())
         };
-        let ((), cost) = Cost::measure(&self.processes, puts).await?;
+        let ((), cost) = OperationCost::measure(&self.server_processes, puts).await?;
         totals.put_seconds += cost.elapsed_seconds;
         totals.put_cpu_seconds += cost.total_server_cpu_seconds();
         let gets = async {
@@ -219,19 +219,21 @@ impl<'a> BenchCluster<'a> {
             }
             Ok(())
         };
-        let ((), cost) = Cost::measure(&self.processes, gets).await?;
+        let ((), cost) = OperationCost::measure(&self.server_processes, gets).await?;
         totals.get_cpu_seconds += cost.total_server_cpu_seconds();
         Ok(())
     }
 
     /// Finds the stripes that hold exactly `object_bytes` of data, and returns their distinct
     /// shapes. A shape is the number of data and parity shards, such as `10+4`.
-    async fn stripe_shapes(&self, object_bytes: u64) -> Result<String> {
-        let rows = fetch_all_stripes(self.cluster.metadata()).await?;
-        let rows = rows
+    async fn fetch_stripe_shapes(&self, object_bytes: u64) -> Result<String> {
+        let stripes = fetch_all_stripes(self.cluster.metadata()).await?;
+        let matching_stripes = stripes
             .iter()
-            .filter(|row| u64::from(row.data_bytes) == object_bytes);
-        let stripe_shapes: BTreeSet<String> = rows.map(|row| row.shape().to_string()).collect();
+            .filter(|stripe| u64::from(stripe.data_bytes) == object_bytes);
+        let stripe_shapes: BTreeSet<String> = matching_stripes
+            .map(|stripe| stripe.shape().to_string())
+            .collect();
         Ok(Vec::from_iter(stripe_shapes).join(", "))
     }
 }

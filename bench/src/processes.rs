@@ -133,12 +133,12 @@ pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
 /// Returns the number of context switches, voluntary and involuntary, summed over a process's live
 /// threads.
 pub(super) fn context_switch_count(pid: u32) -> u64 {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+    let thread_dirs = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
         .flatten();
     let statuses =
-        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+        thread_dirs.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
     let parse_switch_count = |status: String| -> u64 {
         let counter_lines = status
             .lines()

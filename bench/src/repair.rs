@@ -71,7 +71,7 @@ pub struct RepairArguments {
     size: model::ModelArguments,
 }
 
-struct Measurement {
+struct RepairMeasurement {
     /// Time from the disk loss until every stripe has all its shards again.
     time_to_full_redundancy: Duration,
     /// Like `time_to_full_redundancy`, but counted from when the cluster map first shows the loss.
@@ -106,14 +106,14 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
 async fn measure_repair(
     arguments: &RepairArguments,
     cluster: &LocalCluster,
-) -> Result<Measurement> {
+) -> Result<RepairMeasurement> {
     store_objects(arguments, cluster).await?;
     // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
     let config_path = cluster.layout.config_file(FAILED_NODE.1);
-    let mut node_config: NodeFile = config::read(&config_path)?;
+    let mut node_config: NodeFile = config::read_toml_file(&config_path)?;
     node_config.repair_bandwidth = arguments.repair_bandwidth;
-    config::write_private(&config_path, &node_config)?;
+    config::write_private_toml(&config_path, &node_config)?;
     let disk_dir = node_config
         .disks
         .first()
@@ -145,26 +145,26 @@ async fn measure_repair(
     let cpu_seconds = cpu_deltas.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = fetch_cluster_status(cluster.metadata()).await?;
-    let mut repair_progress = status
+    let mut repair_totals = status
         .repair
         .get(&FAILED_NODE.0)
         .copied()
         .context("the node that lost its disk has not reported any repair progress")?;
     // Include the helpers' reads in the total.
-    repair_progress.bytes_read += bytes_read_by_helpers(cluster)
+    repair_totals.bytes_read += bytes_read_by_helpers(cluster)
         .await?
         .saturating_sub(initial_helper_bytes_read);
     verify_shards(arguments, cluster).await?;
-    Ok(Measurement {
+    Ok(RepairMeasurement {
         time_to_full_redundancy,
         repair_time,
-        repair_totals: repair_progress,
+        repair_totals,
         cpu_seconds,
     })
 }
 
 async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
-    let (credentials, endpoints) = (cluster.credentials(), cluster.endpoints());
+    let (credentials, endpoints) = (cluster.credentials(), cluster.s3_endpoints());
     let endpoint = endpoints
         .first()
         .context("the benchmark's cluster has no gateway")?;
@@ -183,9 +183,12 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     for worker_index in 0..PUT_CONCURRENCY {
         let client = client.clone();
         workers.spawn(async move {
-            for number in (worker_index..object_count).step_by(PUT_CONCURRENCY as usize) {
+            for object_number in (worker_index..object_count).step_by(PUT_CONCURRENCY as usize) {
                 client
-                    .put(&format!("{number:08}"), Pattern::new(number, object_bytes))
+                    .put(
+                        &format!("{object_number:08}"),
+                        Pattern::new(object_number, object_bytes),
+                    )
                     .await?;
             }
             anyhow::Ok(())
@@ -235,7 +238,7 @@ async fn bytes_read_by_helpers(cluster: &LocalCluster) -> Result<u64> {
         .repair
         .get(&FAILED_NODE.0)
         .map_or(0, |repair| repair.bytes_read);
-    Ok(tenfour_report::repair::sum(&status)
+    Ok(tenfour_report::repair::total_progress(&status)
         .bytes_read
         .saturating_sub(failed_node_bytes))
 }
@@ -252,21 +255,26 @@ fn cpu_seconds_by_pid(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
 async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let gateway =
         start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
-    let rows = fetch_all_stripes(cluster.metadata()).await?;
-    let shard_summary = verify_stripes(&gateway, &rows).await?;
+    let stripes = fetch_all_stripes(cluster.metadata()).await?;
+    let shard_summary = verify_stripes(&gateway, &stripes).await?;
     gateway.shutdown().await;
-    if shard_summary.full_width_stripe_count < shard_summary.stripes || shard_summary.stripes == 0 {
+    if shard_summary.full_width_stripe_count < shard_summary.stripe_count
+        || shard_summary.stripe_count == 0
+    {
         bail!(
             "only {} of {} stripes have all shards intact after the repair",
             shard_summary.full_width_stripe_count,
-            shard_summary.stripes
+            shard_summary.stripe_count
         );
     }
     Ok(())
 }
 
-fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> {
-    let Measurement {
+fn print_and_save_results(
+    arguments: &RepairArguments,
+    measurement: &RepairMeasurement,
+) -> Result<()> {
+    let RepairMeasurement {
         time_to_full_redundancy,
         repair_time,
         repair_totals,
@@ -297,17 +305,17 @@ fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement
         ]],
     );
     println!();
-    let mut model = arguments.size.clone();
-    model.cpu = cpu_seconds_per_gib;
-    model.print_estimates();
+    let mut model_arguments = arguments.size.clone();
+    model_arguments.cpu = cpu_seconds_per_gib;
+    model_arguments.print_estimates();
     if let Some(path) = &arguments.json {
-        let document = json!({
+        let json_report = json!({
             "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
             "shards_rebuilt": repair_totals.shards_rebuilt, "bytes_rebuilt": repair_totals.bytes_rebuilt, "bytes_read": repair_totals.bytes_read,
             "mb_per_s": rebuilt_mb_per_s, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
             "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_redundancy.as_secs_f64(),
         });
-        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())

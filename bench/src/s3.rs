@@ -2,8 +2,8 @@
 //!
 //! The load generator is in [`super::load`].
 
-use super::Endpoint;
-use super::load::{Length, Measurement, ObjectSet, Operation, run as run_load};
+use super::S3EndpointArguments;
+use super::load::{LoadMeasurement, ObjectSet, Operation, RunLength, run as run_load};
 use super::processes::{MeasuredProcesses, context_switch_count};
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tenfour_daemon::connect::read_local_cluster_section;
-use tenfour_daemon::local::layout::counter_sockets;
+use tenfour_daemon::local::layout::metrics_sockets;
 use tenfour_daemon::report::counters::{self, Counters, StageUsage};
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
@@ -20,7 +20,7 @@ use tenfour_report::units::ByteSize;
 #[derive(clap::Args, Clone, Debug)]
 pub struct S3Arguments {
     #[command(flatten)]
-    endpoint: Endpoint,
+    endpoint: S3EndpointArguments,
     /// Object sizes.
     #[arg(
         long,
@@ -73,7 +73,7 @@ struct PhaseResult {
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
-    measurement: Measurement,
+    measurement: LoadMeasurement,
     stages: Vec<StageUsage>,
     /// Whether this phase is the first read of each object (only with `--set`).
     is_cold: bool,
@@ -108,17 +108,18 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                         (Operation::Get, duration.into()),
                     ],
                 ),
-                Some(set_size) => (
-                    objects.limited_to(set_size),
+                Some(data_set_size) => (
+                    objects.limited_to(data_set_size),
                     vec![
-                        (Operation::Put, Length::OnePass),
-                        (Operation::Get, Length::OnePass),
+                        (Operation::Put, RunLength::OnePass),
+                        (Operation::Get, RunLength::OnePass),
                         (Operation::Get, duration.into()),
                     ],
                 ),
             };
             for (operation, run_length) in phases {
-                let is_cold = operation == Operation::Get && matches!(run_length, Length::OnePass);
+                let is_cold =
+                    operation == Operation::Get && matches!(run_length, RunLength::OnePass);
                 if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
                     evict_from_page_cache(dir).with_context(|| {
                         format!(
@@ -138,8 +139,12 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 }
                 let counters_after = read_counters(&arguments).await?;
                 let stages = counters::stage_usage(&counters_before, &counters_after);
-                let mut counters = Counters::new();
-                counters::add_counter_increases(&mut counters, &counters_before, &counters_after);
+                let mut counter_increases = Counters::new();
+                counters::add_counter_increases(
+                    &mut counter_increases,
+                    &counters_before,
+                    &counters_after,
+                );
                 if is_cold {
                     let (warm_up_measurement, _) =
                         run_load(operation, &objects, clients, run_length, &processes).await?;
@@ -161,7 +166,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     measurement,
                     stages,
                     is_cold,
-                    counter_increases: counters,
+                    counter_increases,
                     context_switches,
                 });
             }
@@ -170,8 +175,8 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     print_results(&phase_results, &processes);
     if let Some(path) = &arguments.json {
         let rows: Vec<Value> = phase_results.iter().map(to_json).collect();
-        let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib() });
-        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+        let json_report = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib() });
+        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     let failure_count: u64 = phase_results
@@ -221,7 +226,7 @@ fn evict_from_page_cache(dir: &Path) -> std::io::Result<()> {
 /// Reads the gateways' counters if `--stages` is set.
 async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
-        Some(dir) => counters::read_totals(&counter_sockets(dir)?)
+        Some(dir) => counters::read_totals(&metrics_sockets(dir)?)
             .await
             .with_context(|| {
                 format!(
@@ -256,7 +261,7 @@ impl PhaseResult {
         let request_count = self.sum_counters(&["lookup_times", "commit_times"]);
         self.per_operation(request_count.saturating_sub(self.sum_counters(&["shared_lookups"])))
     }
-    fn cached_percent(&self) -> f64 {
+    fn cache_hit_percent(&self) -> f64 {
         self.sum_counters(&["cache_hit_bytes"]) as f64 * 100.0 / self.transferred_bytes().max(1.0)
     }
     fn transferred_bytes(&self) -> f64 {
@@ -289,9 +294,9 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
         ]);
     }
     let format_row = |phase: &PhaseResult| {
-        let Measurement {
-            elapsed_seconds: seconds,
-            failure_count: failures,
+        let LoadMeasurement {
+            elapsed_seconds,
+            failure_count,
             server_cpu_by_role: cpu_seconds_by_role,
             ..
         } = &phase.measurement;
@@ -301,11 +306,11 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
             phase.size.to_string(),
             phase.concurrency.to_string(),
             format!("{:.0}", phase.measurement.operations_per_second()),
-            format!("{:.1}", phase.transferred_bytes() / 1e6 / seconds),
+            format!("{:.1}", phase.transferred_bytes() / 1e6 / elapsed_seconds),
             format!("{:.2}", phase.quantile_ms(0.5)),
             format!("{:.2}", phase.quantile_ms(0.99)),
             format!("{:.2}", phase.quantile_ms(0.999)),
-            failures.to_string(),
+            failure_count.to_string(),
         ];
         if has_processes {
             let role_cells = cpu_seconds_by_role
@@ -384,7 +389,7 @@ fn print_stages(phases: &[PhaseResult]) {
         row.extend([
             format!("{:.1}", phase.node_requests_per_operation()),
             format!("{:.2}", phase.metadata_requests_per_operation()),
-            format!("{:.0}", phase.cached_percent()),
+            format!("{:.0}", phase.cache_hit_percent()),
         ]);
         row
     };
@@ -401,9 +406,9 @@ fn print_stages(phases: &[PhaseResult]) {
 }
 
 fn to_json(phase: &PhaseResult) -> Value {
-    let Measurement {
-        elapsed_seconds: seconds,
-        failure_count: failures,
+    let LoadMeasurement {
+        elapsed_seconds,
+        failure_count,
         server_cpu_by_role: cpu_seconds_by_role,
         ..
     } = &phase.measurement;
@@ -412,11 +417,11 @@ fn to_json(phase: &PhaseResult) -> Value {
         "operation": phase.operation.name(),
         "object_bytes": phase.size.0,
         "concurrency": phase.concurrency,
-        "seconds": seconds,
+        "seconds": elapsed_seconds,
         "operations": operation_count,
-        "failures": failures,
+        "failures": failure_count,
         "operations_per_second": phase.measurement.operations_per_second(),
-        "mb_per_s": phase.transferred_bytes() / 1e6 / seconds,
+        "mb_per_s": phase.transferred_bytes() / 1e6 / elapsed_seconds,
         "p50_ms": phase.quantile_ms(0.5),
         "p99_ms": phase.quantile_ms(0.99),
         "p999_ms": phase.quantile_ms(0.999),
@@ -428,7 +433,7 @@ fn to_json(phase: &PhaseResult) -> Value {
         "cold": phase.is_cold,
         "node_requests_per_operation": phase.node_requests_per_operation(),
         "metadata_requests_per_operation": phase.metadata_requests_per_operation(),
-        "cached_percent": phase.cached_percent(),
+        "cached_percent": phase.cache_hit_percent(),
         "cache_hits": phase.sum_counters(&["cache_hits"]),
         "stages": phase.stages.iter().map(|stage| json!({
             "name": stage.name, "times": stage.run_count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,

@@ -73,19 +73,19 @@ impl Transport {
         })
     }
 
-    pub(super) fn create_workers(&self, count: usize) -> Vec<Worker> {
+    pub(super) fn create_workers(&self, worker_count: usize) -> Vec<Worker> {
         let new_worker = || match self.client.clone() {
-            TransportClient::Http(bucket) => Worker::Http(HttpWorker {
-                bucket_client: bucket,
+            TransportClient::Http(bucket_client) => Worker::Http(HttpWorker {
+                bucket_client,
                 buffer: BytesMut::new(),
             }),
-            TransportClient::Native(client, bucket) => Worker::Native(NativeWorker {
+            TransportClient::Native(client, bucket_name) => Worker::Native(NativeWorker {
                 client,
-                bucket,
+                bucket: bucket_name,
                 buffer: None,
             }),
         };
-        (0..count).map(|_| new_worker()).collect()
+        (0..worker_count).map(|_| new_worker()).collect()
     }
 }
 
@@ -158,9 +158,9 @@ impl Worker {
         match self {
             Self::Http(http) => http.bucket_client.complete_upload(key, id, etags).await?,
             Self::Native(native) => {
-                let to_named_part = |(number, etag): (u32, &String)| {
+                let to_named_part = |(part_number, etag): (u32, &String)| {
                     Some(NamedPart {
-                        number,
+                        number: part_number,
                         etag: parse_etag(etag)?,
                         checksum: None,
                     })
@@ -241,9 +241,9 @@ impl HttpWorker {
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = std::mem::take(&mut self.buffer).freeze();
         let result = match part {
-            Some((upload_id, number)) => {
+            Some((upload_id, part_number)) => {
                 self.bucket_client
-                    .upload_part(key, upload_id, number, body.clone())
+                    .upload_part(key, upload_id, part_number, body.clone())
                     .await
             }
             None => self.bucket_client.put(key, body.clone()).await,
@@ -252,16 +252,16 @@ impl HttpWorker {
         Ok(result?)
     }
 
-    async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let range = offset.map(|start| (start, start + bytes.saturating_sub(1)));
+    async fn get(&mut self, key: &str, offset: Option<u64>, requested_bytes: u64) -> Result<&[u8]> {
+        let range = offset.map(|start| (start, start + requested_bytes.saturating_sub(1)));
         let mut body = self.bucket_client.get(key, range).await?.into_body();
-        let buffer = self.resize_buffer(bytes)?;
+        let buffer = self.resize_buffer(requested_bytes)?;
         let mut filled_bytes = 0;
         while let Some(frame) = next_frame(&mut body).await? {
             let data = frame.into_data().unwrap_or_else(|_| Bytes::new());
             let destination = buffer.get_mut(filled_bytes..filled_bytes + data.len());
             destination
-                .with_context(|| format!("{key}: received more than {bytes} bytes"))?
+                .with_context(|| format!("{key}: received more than {requested_bytes} bytes"))?
                 .copy_from_slice(&data);
             filled_bytes += data.len();
         }
@@ -278,17 +278,18 @@ pub(super) struct NativeWorker {
 
 impl NativeWorker {
     async fn put_many(&mut self, objects: &[(String, Pattern)], mut buffer: Buffer) -> Result<()> {
-        let (mut spans, mut offset) = (Vec::new(), 0);
+        let (mut body_ranges, mut offset) = (Vec::new(), 0);
         for (_, content) in objects {
-            let span = offset..offset + usize::try_from(content.len())?;
-            content.copy_to(&mut buffer[span.clone()]);
-            offset = span.end;
-            spans.push(span);
+            let body_range = offset..offset + usize::try_from(content.len())?;
+            content.copy_to(&mut buffer[body_range.clone()]);
+            offset = body_range.end;
+            body_ranges.push(body_range);
         }
         let bodies = buffer.freeze();
-        let items = objects.iter().zip(spans);
-        let items =
-            items.filter_map(|((key, _), span)| Some(PutItem::new(key, bodies.slice(span)?)));
+        let items = objects.iter().zip(body_ranges);
+        let items = items.filter_map(|((key, _), body_range)| {
+            Some(PutItem::new(key, bodies.slice(body_range)?))
+        });
         let items: Vec<PutItem> = items.collect();
         let results = self.client.put_many(&self.bucket, &items).await?;
         drop(items);
@@ -346,9 +347,9 @@ impl NativeWorker {
             .freeze();
         let options = PutOptions::default();
         let result = match part {
-            Some((upload_id, number)) => {
+            Some((upload_id, part_number)) => {
                 self.client
-                    .upload_part(&self.bucket, key, upload_id, number, &body, &options)
+                    .upload_part(&self.bucket, key, upload_id, part_number, &body, &options)
                     .await
             }
             None => {
@@ -361,10 +362,12 @@ impl NativeWorker {
         Ok(result?.etag.to_string())
     }
 
-    async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let len = usize::try_from(bytes)?;
+    async fn get(&mut self, key: &str, offset: Option<u64>, requested_bytes: u64) -> Result<&[u8]> {
+        let len = usize::try_from(requested_bytes)?;
         let destination = self.take_or_allocate_buffer(len, usize::MAX).await?;
-        let range = offset.map_or(Range::All, |start| Range::From(start, Some(start + bytes)));
+        let range = offset.map_or(Range::All, |start| {
+            Range::From(start, Some(start + requested_bytes))
+        });
         let options = GetOptions {
             range,
             ..GetOptions::default()

@@ -1,21 +1,21 @@
 //! `tenfour bench versions`: measures how the number of versions affects GET and PUT of one key,
 //! and listings of many keys.
 
-use super::{Endpoint, list};
+use super::{S3EndpointArguments, list};
 use anyhow::{Result, ensure};
 use std::time::{Duration, Instant};
 use tenfour_client::{Body, S3};
 use tenfour_daemon::table;
 
 /// Number of timed requests of each kind. The median latency is reported.
-const SAMPLE_COUNT: usize = 101;
+const TIMED_REQUEST_COUNT: usize = 101;
 const KEYS_PER_PAGE: usize = 1000;
 
 /// Options of `tenfour bench versions`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct VersionsArguments {
     #[command(flatten)]
-    endpoint: Endpoint,
+    endpoint: S3EndpointArguments,
     /// Number of versions of the key whose GET and PUT are timed.
     #[arg(long, value_name = "COUNT", default_value_t = 1000)]
     versions: u64,
@@ -46,7 +46,7 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
             .await?;
     }
     let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
-    for _ in 0..SAMPLE_COUNT {
+    for _ in 0..TIMED_REQUEST_COUNT {
         let started_at = Instant::now();
         let key_count = client
             .list(list::LIST_KEY_PREFIX, None, None)
@@ -89,12 +89,12 @@ async fn measure_key_latency(client: &S3, key: &str, version_count: u64) -> Resu
         client.put(key, Body::empty()).await?;
     }
     let (mut get_latencies, mut put_latencies) = (Vec::<Duration>::new(), Vec::new());
-    for _ in 0..SAMPLE_COUNT {
+    for _ in 0..TIMED_REQUEST_COUNT {
         let started_at = Instant::now();
         client.get_bytes(key, None).await?;
         get_latencies.push(started_at.elapsed());
     }
-    for _ in 0..SAMPLE_COUNT {
+    for _ in 0..TIMED_REQUEST_COUNT {
         let started_at = Instant::now();
         client.put(key, Body::empty()).await?;
         put_latencies.push(started_at.elapsed());

@@ -15,7 +15,7 @@ use crate::cluster::{
 };
 use crate::faults;
 use crate::load::endpoint::BUCKET;
-use crate::run::resolve_binary;
+use crate::run::find_or_build_binary;
 use anyhow::{Context, Result, bail};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -70,13 +70,13 @@ struct Measurement {
 pub async fn check_recovery_limits(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
-        tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+        tenfour_binary: find_or_build_binary(arguments.tenfour.as_deref())?,
         node_count: NODE_COUNT,
         gateway_count: GATEWAY_COUNT,
         is_isolated: false,
         // Cached reads would hide the effect of a dead node.
         is_cache_enabled: false,
-        lifecycle_day: None,
+        lifecycle_day_length: None,
         should_encrypt_objects: false,
         backup_interval: BACKUP_INTERVAL,
         is_wire_encryption_disabled: false,
@@ -176,10 +176,10 @@ fn object_key(object_number: u64) -> String {
 
 /// Stores objects with evenly spread sizes, and returns their total size in bytes.
 async fn store_objects(clients: &[S3], object_count: u64) -> Result<u64> {
-    let mut writers = JoinSet::new();
+    let mut writer_tasks = JoinSet::new();
     for first_object_number in 0..WRITER_COUNT {
         let clients = clients.to_vec();
-        writers.spawn(async move {
+        writer_tasks.spawn(async move {
             let mut stored_bytes = 0;
             for (object_number, client) in (first_object_number..object_count)
                 .step_by(WRITER_COUNT as usize)
@@ -198,19 +198,19 @@ async fn store_objects(clients: &[S3], object_count: u64) -> Result<u64> {
             anyhow::Ok(stored_bytes)
         });
     }
-    writers.join_all().await.into_iter().sum()
+    writer_tasks.join_all().await.into_iter().sum()
 }
 
 /// Measures the p99 GET latency over the smallest eighth of the objects.
 async fn measure_get_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
     let deadline = Instant::now() + READ_DURATION;
-    let mut readers = JoinSet::new();
+    let mut reader_tasks = JoinSet::new();
     for (seed, client) in (0..).zip(clients.iter().cycle().take(4).cloned()) {
-        readers.spawn(async move {
-            let mut random = StdRng::seed_from_u64(seed);
+        reader_tasks.spawn(async move {
+            let mut rng = StdRng::seed_from_u64(seed);
             let mut latencies = Vec::new();
             while Instant::now() < deadline {
-                let object_number = random.random_range(0..object_count.div_ceil(8));
+                let object_number = rng.random_range(0..object_count.div_ceil(8));
                 let started_at = Instant::now();
                 client
                     .get_bytes(&object_key(object_number), None)
@@ -222,7 +222,7 @@ async fn measure_get_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
         });
     }
     let latencies_by_reader: Result<Vec<Vec<Duration>>> =
-        readers.join_all().await.into_iter().collect();
+        reader_tasks.join_all().await.into_iter().collect();
     let mut latencies = latencies_by_reader?.concat();
     latencies.sort_unstable();
     let p99 = latencies
@@ -237,7 +237,7 @@ async fn measure_get_p99_with_dead_node(
     object_count: u64,
 ) -> Result<f64> {
     cluster.block_restart("node-03")?;
-    kill_matching_processes(cluster, |name| name == "node-03")?;
+    kill_matching_processes(cluster, |process_name| process_name == "node-03")?;
     sleep(DETECTION_TIME).await;
     let p99_result = measure_get_p99_ms(clients, object_count).await;
     cluster.allow_restart("node-03")?;
@@ -259,7 +259,9 @@ async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f6
         .group_status(group_id)
         .and_then(|group_status| group_status.leader_id)
         .context("the metadata group has no leader")?;
-    kill_matching_processes(cluster, |name| name == format!("meta-{leader_id}"))?;
+    kill_matching_processes(cluster, |process_name| {
+        process_name == format!("meta-{leader_id}")
+    })?;
     let recovery_seconds = measure_seconds_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
@@ -296,9 +298,9 @@ async fn measure_wiped_node_repair(cluster: &Cluster) -> Result<f64> {
 
 fn kill_matching_processes(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
     for (_, pid) in cluster
-        .pids()
+        .running_pids()
         .into_iter()
-        .filter(|(name, _)| is_victim(name))
+        .filter(|(process_name, _)| is_victim(process_name))
     {
         kill_process(
             Pid::from_raw(pid).context("invalid process id")?,

@@ -52,7 +52,7 @@ pub struct ClusterOptions {
     /// Whether the gateways' read cache is enabled.
     pub is_cache_enabled: bool,
     /// Shortened length of a day for lifecycle rules; `None` keeps 24 hours.
-    pub lifecycle_day: Option<Duration>,
+    pub lifecycle_day_length: Option<Duration>,
     /// Whether gateways encrypt all objects.
     pub should_encrypt_objects: bool,
     /// Interval between metadata backups.
@@ -65,9 +65,9 @@ impl ClusterOptions {
     /// Returns the names of all processes.
     pub fn process_names(&self) -> Vec<String> {
         let replica_names = (1..=META_REPLICA_COUNT).map(|number| format!("meta-{number}"));
-        let nodes = (1..=self.node_count).map(|number| format!("node-{number:02}"));
+        let node_names = (1..=self.node_count).map(|number| format!("node-{number:02}"));
         replica_names
-            .chain(nodes)
+            .chain(node_names)
             .chain((1..=self.gateway_count).map(|number| format!("gateway-{number}")))
             .collect()
     }
@@ -94,7 +94,7 @@ pub struct Cluster {
     /// that the process starts, and then deletes it.
     next_start_scripts_dir: PathBuf,
     supervisor_log_path: PathBuf,
-    supervisor: Child,
+    supervisor_process: Child,
     /// Kept open because `tenfour up` keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
@@ -114,7 +114,7 @@ impl Cluster {
             .is_isolated
             .then(|| TestNetwork::create(&process_names))
             .transpose()?;
-        let first_s3_port = first_free_port(2 * options.gateway_count)?;
+        let first_s3_port = find_free_port_range(2 * options.gateway_count)?;
         let first_rdma_port = first_s3_port + options.gateway_count;
         let mut command = Command::new(&options.tenfour_binary);
         command.args([
@@ -133,7 +133,7 @@ impl Cluster {
                 "--gateways",
                 &options.gateway_count.to_string(),
             ]);
-        if let Some(day) = options.lifecycle_day {
+        if let Some(day) = options.lifecycle_day_length {
             command.args(["--lifecycle-day", &format!("{}s", day.as_secs())]);
         }
         if options.should_encrypt_objects {
@@ -176,7 +176,7 @@ impl Cluster {
                 &network.address_list_for_role("meta"),
             ]);
         }
-        let mut supervisor = command
+        let mut supervisor_process = command
             .env(
                 "TENFOUR_LAUNCHER",
                 write_launcher(&dir, &next_start_scripts_dir, options)?,
@@ -190,7 +190,7 @@ impl Cluster {
             .spawn()
             .with_context(|| format!("failed to start {}", options.tenfour_binary.display()))?;
         let mut stdout = BufReader::new(
-            supervisor
+            supervisor_process
                 .stdout
                 .take()
                 .context("failed to capture the standard output of tenfour up")?,
@@ -214,7 +214,7 @@ impl Cluster {
             endpoints_with_scheme("tcp:"),
             endpoints_with_scheme("shm:"),
         );
-        let with_gateway_addresses = |endpoints: Vec<String>| match &network {
+        let replace_wildcard_addresses = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
                 .zip(endpoints)
                 .filter_map(|(number, endpoint)| {
@@ -225,8 +225,8 @@ impl Cluster {
             None => endpoints,
         };
         let (http_endpoints, tcp_endpoints) = (
-            with_gateway_addresses(http_endpoints),
-            with_gateway_addresses(tcp_endpoints),
+            replace_wildcard_addresses(http_endpoints),
+            replace_wildcard_addresses(tcp_endpoints),
         );
         let endpoint_pairs = tcp_endpoints.iter().zip(&shm_endpoints).enumerate();
         let rdma_endpoints = endpoint_pairs
@@ -249,13 +249,13 @@ impl Cluster {
             network,
             next_start_scripts_dir,
             supervisor_log_path,
-            supervisor,
+            supervisor_process,
             _stdout: stdout,
         })
     }
 
     /// Returns the pids of the running processes, by name.
-    pub fn pids(&self) -> BTreeMap<String, i32> {
+    pub fn running_pids(&self) -> BTreeMap<String, i32> {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         entries
             .filter_map(|entry| {
@@ -276,12 +276,12 @@ impl Cluster {
     pub fn set_env_for_next_start(
         &self,
         process_name: &str,
-        variable: &str,
+        variable_name: &str,
         value: &str,
     ) -> Result<()> {
         Ok(std::fs::write(
             self.next_start_scripts_dir.join(process_name),
-            format!("export {variable}='{value}'\n"),
+            format!("export {variable_name}='{value}'\n"),
         )?)
     }
 
@@ -336,9 +336,12 @@ impl Cluster {
 
     /// Stops the cluster gracefully, and kills it on timeout.
     pub async fn stop(&mut self) -> Result<()> {
-        drop(self.supervisor.stdin.take());
-        if timeout(STOP_TIMEOUT, self.supervisor.wait()).await.is_err() {
-            self.supervisor.kill().await?;
+        drop(self.supervisor_process.stdin.take());
+        if timeout(STOP_TIMEOUT, self.supervisor_process.wait())
+            .await
+            .is_err()
+        {
+            self.supervisor_process.kill().await?;
             bail!(
                 "the cluster did not stop within {} s",
                 STOP_TIMEOUT.as_secs()
@@ -408,12 +411,12 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
 }
 
 /// Returns the first of `count` consecutive free ports.
-fn first_free_port(count: u16) -> Result<u16> {
+fn find_free_port_range(count: u16) -> Result<u16> {
     let is_port_range_free = |first_port: &u16| {
         (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
     };
-    let mut candidates = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
-    candidates
+    let mut candidate_first_ports = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
+    candidate_first_ports
         .find(is_port_range_free)
         .context("failed to find enough consecutive free ports for the gateways")
 }

@@ -8,7 +8,7 @@
 
 use crate::cluster::{Cluster, ClusterOptions, ROOT_CREDENTIALS};
 use crate::load::direct::{object_content, put_objects};
-use crate::run::{remove_cluster_data, resolve_binary};
+use crate::run::{find_or_build_binary, remove_cluster_data};
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
 use rustix::process::{Pid, Signal, kill_process};
@@ -29,9 +29,9 @@ const GETS_IN_FLIGHT: u64 = 2;
 /// faults for the memory that the client shares with the servers.
 const WARM_UP_READS: u64 = 4;
 /// Number of hosts in the hypothetical cluster to which `print_extrapolation` extrapolates the results.
-const MODEL_HOSTS: f64 = 14.0;
+const MODEL_HOST_COUNT: f64 = 14.0;
 const MODEL_PORT_BYTES_PER_SECOND: f64 = 400e9 / 8.0;
-const GIB: f64 = (1u64 << 30) as f64;
+const BYTES_PER_GIB: f64 = (1u64 << 30) as f64;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The benchmark cases of one round: name, index of the gateway, and number of client processes.
 const BENCHMARK_CASES: [(&str, usize, usize); 3] = [
@@ -93,7 +93,7 @@ impl ResourceUsage {
         gateway_name: &str,
         client_pids: &[u32],
     ) -> Result<()> {
-        for (name, pid) in cluster.pids() {
+        for (name, pid) in cluster.running_pids() {
             let signed_cpu_seconds = sign * cpu_seconds(pid as u32)?;
             self.total_cpu_seconds += signed_cpu_seconds;
             if name == gateway_name {
@@ -116,7 +116,7 @@ impl ResourceUsage {
 
 /// Benchmarks each transport, and prints its results. Returns the number of violations, which is
 /// always 0: a missed performance target does not count as one.
-pub async fn run(
+pub async fn run_direct_reads_benchmark(
     arguments: DirectReadsArguments,
     namespace_error: Option<anyhow::Error>,
 ) -> Result<usize> {
@@ -126,12 +126,12 @@ pub async fn run(
     for transport in &arguments.transports {
         let dir = tempfile::tempdir()?;
         let options = ClusterOptions {
-            tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+            tenfour_binary: find_or_build_binary(arguments.tenfour.as_deref())?,
             node_count: 14,
             gateway_count: 2,
             is_isolated: transport == "tcp",
             is_cache_enabled: false,
-            lifecycle_day: None,
+            lifecycle_day_length: None,
             should_encrypt_objects: false,
             backup_interval: "0s",
             is_wire_encryption_disabled: true,
@@ -140,9 +140,9 @@ pub async fn run(
         let result = run_benchmark_cases(&cluster, transport, &arguments).await;
         cluster.stop().await?;
         remove_cluster_data(&cluster.dir)?;
-        let totals = result?;
-        print_measurements(transport, &totals);
-        print_extrapolation(transport, &totals);
+        let totals_by_case = result?;
+        print_measurements(transport, &totals_by_case);
+        print_extrapolation(transport, &totals_by_case);
     }
     Ok(0)
 }
@@ -161,10 +161,10 @@ async fn run_benchmark_cases(
     client.create_bucket(BUCKET).await?;
     put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
     drop(client);
-    let mut totals = [CaseTotals::default(); 3];
+    let mut totals_by_case = [CaseTotals::default(); 3];
     for _ in 0..arguments.rounds {
-        for ((_, gateway_index, client_count), totals) in
-            BENCHMARK_CASES.into_iter().zip(&mut totals)
+        for ((_, gateway_index, client_count), case_totals) in
+            BENCHMARK_CASES.into_iter().zip(&mut totals_by_case)
         {
             let gateway_name = format!("gateway-{}", gateway_index + 1);
             let endpoint_and_client_count = (&*endpoints[gateway_index], client_count);
@@ -173,12 +173,12 @@ async fn run_benchmark_cases(
                 &gateway_name,
                 endpoint_and_client_count,
                 arguments.seconds,
-                totals,
+                case_totals,
             )
             .await?;
         }
     }
-    Ok(totals)
+    Ok(totals_by_case)
 }
 
 /// Turns off direct reads in a gateway's configuration, and kills the gateway so that `tenfour up`
@@ -187,7 +187,7 @@ async fn disable_direct_reads(cluster: &Cluster, gateway_name: &str) -> Result<(
     let path = cluster.dir.join(gateway_name).join("config.toml");
     let config = std::fs::read_to_string(&path)?;
     std::fs::write(&path, format!("direct_read_window = \"0B\"\n{config}"))?;
-    let find_pid = || cluster.pids().get(gateway_name).copied();
+    let find_pid = || cluster.running_pids().get(gateway_name).copied();
     let old_pid = find_pid().and_then(Pid::from_raw);
     let old_pid = old_pid.with_context(|| format!("{gateway_name} is not running"))?;
     kill_process(old_pid, Signal::KILL)?;
@@ -203,13 +203,13 @@ async fn disable_direct_reads(cluster: &Cluster, gateway_name: &str) -> Result<(
 }
 
 /// Starts the client processes, waits until all have warmed up, lets them read concurrently, and
-/// adds the result to `totals`.
+/// adds the result to `case_totals`.
 async fn run_clients(
     cluster: &Cluster,
     gateway_name: &str,
     (endpoint, client_count): (&str, usize),
     seconds: u64,
-    totals: &mut CaseTotals,
+    case_totals: &mut CaseTotals,
 ) -> Result<()> {
     let (mut children, mut pids, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..client_count {
@@ -225,28 +225,28 @@ async fn run_clients(
         pids.extend(child.id());
         children.push(child);
     }
-    for (_, lines) in &mut pipes {
-        lines
+    for (_, stdout_lines) in &mut pipes {
+        stdout_lines
             .next_line()
             .await?
             .context("a client process exited before it finished warming up")?;
     }
-    totals
+    case_totals
         .usage
         .add_process_counters(-1.0, cluster, gateway_name, &pids)?;
     let started_at = Instant::now();
     for (stdin, _) in &mut pipes {
         stdin.write_all(b"\n").await?;
     }
-    for (_, lines) in &mut pipes {
-        let line = lines
+    for (_, stdout_lines) in &mut pipes {
+        let line = stdout_lines
             .next_line()
             .await?
             .context("a client process exited without reporting its result")?;
-        totals.bytes_read += line.parse::<f64>()?;
+        case_totals.bytes_read += line.parse::<f64>()?;
     }
-    totals.elapsed_seconds += started_at.elapsed().as_secs_f64();
-    totals
+    case_totals.elapsed_seconds += started_at.elapsed().as_secs_f64();
+    case_totals
         .usage
         .add_process_counters(1.0, cluster, gateway_name, &pids)?;
     for child in &mut children {
@@ -255,9 +255,9 @@ async fn run_clients(
     Ok(())
 }
 
-fn print_measurements(transport: &str, totals: &[CaseTotals; 3]) {
+fn print_measurements(transport: &str, totals_by_case: &[CaseTotals; 3]) {
     let cpu_seconds_per_gib =
-        |case: &CaseTotals, cpu_seconds: f64| cpu_seconds * GIB / case.bytes_read;
+        |case: &CaseTotals, cpu_seconds: f64| cpu_seconds * BYTES_PER_GIB / case.bytes_read;
     let megabytes_per_second = |case: &CaseTotals| case.bytes_read / case.elapsed_seconds / 1e6;
     let network_bytes_per_byte_read = |case: &CaseTotals| match transport {
         "tcp" => format!("{:.4}", case.usage.gateway_network_bytes / case.bytes_read),
@@ -267,9 +267,14 @@ fn print_measurements(transport: &str, totals: &[CaseTotals; 3]) {
         "| GET 64 MiB over `{transport}` | MB/s | gateway, CPU s/GiB | nodes | clients | all \
          processes | bytes on the gateway's link per byte read |\n|---|---:|---:|---:|---:|---:|---:|"
     );
-    for ((name, ..), case) in BENCHMARK_CASES.iter().zip(totals) {
+    for ((name, ..), case) in BENCHMARK_CASES.iter().zip(totals_by_case) {
         let usage = case.usage;
-        let [gateway, nodes, clients, all] = [
+        let [
+            gateway_cpu_per_gib,
+            node_cpu_per_gib,
+            client_cpu_per_gib,
+            total_cpu_per_gib,
+        ] = [
             usage.gateway_cpu_seconds,
             usage.node_cpu_seconds,
             usage.client_cpu_seconds,
@@ -277,13 +282,13 @@ fn print_measurements(transport: &str, totals: &[CaseTotals; 3]) {
         ]
         .map(|cpu_seconds| cpu_seconds_per_gib(case, cpu_seconds));
         println!(
-            "| {name} | {:.0} | {gateway:.3} | {nodes:.3} | {clients:.3} | {all:.3} | {} |",
+            "| {name} | {:.0} | {gateway_cpu_per_gib:.3} | {node_cpu_per_gib:.3} | {client_cpu_per_gib:.3} | {total_cpu_per_gib:.3} | {} |",
             megabytes_per_second(case),
             network_bytes_per_byte_read(case)
         );
     }
-    let [proxied, direct, eight_clients] = totals;
-    let cpu_ratio = |select_cpu_seconds: fn(&ResourceUsage) -> f64| {
+    let [proxied, direct, eight_clients] = totals_by_case;
+    let direct_to_proxied_cpu = |select_cpu_seconds: fn(&ResourceUsage) -> f64| {
         cpu_seconds_per_gib(direct, select_cpu_seconds(&direct.usage))
             / cpu_seconds_per_gib(proxied, select_cpu_seconds(&proxied.usage))
     };
@@ -291,24 +296,24 @@ fn print_measurements(transport: &str, totals: &[CaseTotals; 3]) {
         "\ndirect, relative to reads through the gateway: gateway CPU {:.2} (aim: at most 0.2), CPU \
          of all processes {:.2} (aim: at most 0.75)\n8 clients, relative to one: rate {:.2} (aim: \
          at least 1)\n",
-        cpu_ratio(|usage| usage.gateway_cpu_seconds),
-        cpu_ratio(|usage| usage.total_cpu_seconds),
+        direct_to_proxied_cpu(|usage| usage.gateway_cpu_seconds),
+        direct_to_proxied_cpu(|usage| usage.total_cpu_seconds),
         megabytes_per_second(eight_clients) / megabytes_per_second(direct)
     );
 }
 
-/// Extrapolates the results to `MODEL_HOSTS` hosts, each with one storage node, one gateway and one
+/// Extrapolates the results to `MODEL_HOST_COUNT` hosts, each with one storage node, one gateway and one
 /// network port. Prints the read throughput to external clients, assuming that only the ports limit
 /// it. Also prints how many CPU cores that throughput needs, based on the measured CPU time per
 /// byte.
 fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
     println!(
-        "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
+        "| model: {MODEL_HOST_COUNT} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
          cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
     );
     // In a proxied read, each byte is sent twice: from the node's port, and then from the
     // gateway's. The first hop uses no port if both are on the same host.
-    let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOSTS;
+    let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOST_COUNT;
     for (name, case, port_crossings) in [
         (BENCHMARK_CASES[0].0, proxied, proxied_port_crossings),
         (BENCHMARK_CASES[1].0, direct, 1.0),
@@ -319,8 +324,8 @@ fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) 
                 .map(|cpu_seconds| cpu_seconds / case.bytes_read * host_bytes_per_second);
         println!(
             "| {name} | {:.0} | {gateway_cores:.1} | {node_cores:.1} | {:.0} |",
-            MODEL_HOSTS * host_bytes_per_second / 1e9,
-            MODEL_HOSTS * (gateway_cores + node_cores)
+            MODEL_HOST_COUNT * host_bytes_per_second / 1e9,
+            MODEL_HOST_COUNT * (gateway_cores + node_cores)
         );
     }
     println!();
@@ -328,10 +333,10 @@ fn print_extrapolation(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) 
 
 /// Returns the CPU time of a process's threads, from the scheduler's nanosecond counters.
 fn cpu_seconds(pid: u32) -> Result<f64> {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
-    let thread_cpu_nanos = threads.filter_map(|thread| {
-        let statistics = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        statistics.split(' ').next()?.parse::<f64>().ok()
+    let thread_dirs = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten();
+    let thread_cpu_nanos = thread_dirs.filter_map(|thread_dir| {
+        let schedstat = std::fs::read_to_string(thread_dir.path().join("schedstat")).ok()?;
+        schedstat.split(' ').next()?.parse::<f64>().ok()
     });
     Ok(thread_cpu_nanos.sum::<f64>() / 1e9)
 }
@@ -361,21 +366,24 @@ async fn connect(endpoint: &str) -> Result<Client> {
 /// prints the number of bytes read. The client library verifies the digests of every read.
 pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     let client = connect(&arguments.endpoint).await?;
-    let read = async |number: u64, buffer: Buffer| {
-        let (key, options) = ((number % OBJECT_COUNT).to_string(), GetOptions::default());
+    let read_object = async |object_number: u64, buffer: Buffer| {
+        let (key, options) = (
+            (object_number % OBJECT_COUNT).to_string(),
+            GetOptions::default(),
+        );
         let (buffer, result) = client.get_object(BUCKET, &key, buffer, &options).await;
         result?;
         buffer.context("the SDK did not return the caller's buffer after a read")
     };
-    let (client, read) = (&client, &read);
+    let (client, read_object) = (&client, &read_object);
     let warm_ups = (0..GETS_IN_FLIGHT).map(|reader_index| async move {
-        let mut buffer = read(reader_index, client.buffer(OBJECT_BYTES).await?).await?;
+        let mut buffer = read_object(reader_index, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
             object_content(reader_index, OBJECT_BYTES).matches(0, &buffer),
             "a read returned data that differs from what was stored"
         );
         for read_count in 1..WARM_UP_READS {
-            buffer = read(reader_index + read_count * GETS_IN_FLIGHT, buffer).await?;
+            buffer = read_object(reader_index + read_count * GETS_IN_FLIGHT, buffer).await?;
         }
         Ok(buffer)
     });
@@ -391,7 +399,7 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
             while Instant::now() < deadline {
                 // A process's concurrent readers never read the same object, so the gateway
                 // coalesces none of their reads.
-                buffer = read(reader_index + read_count * GETS_IN_FLIGHT, buffer).await?;
+                buffer = read_object(reader_index + read_count * GETS_IN_FLIGHT, buffer).await?;
                 read_count += 1;
             }
             anyhow::Ok(read_count)

@@ -12,11 +12,11 @@ const PLOT_HEIGHT: f64 = 260.0;
 const FAULT_LANE_HEIGHT: f64 = 14.0;
 /// Range of the latency axis; values outside it are drawn at the edge.
 const LATENCY_RANGE_MS: (f64, f64) = (1.0, 30_000.0);
-const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;background:#fff}svg text{font:11px system-ui,sans-serif;fill:#444}\
+const PAGE_CSS: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;background:#fff}svg text{font:11px system-ui,sans-serif;fill:#444}\
 pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}.good{color:#17692f}.bad{color:#b00020}";
 
-pub fn render_page(run: &RunReport) -> String {
-    let verdict_html = match run.violations.len() {
+pub fn render_page(run_report: &RunReport) -> String {
+    let verdict_html = match run_report.violations.len() {
         0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
         violation_count => {
             format!(
@@ -26,7 +26,7 @@ pub fn render_page(run: &RunReport) -> String {
     };
     format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>tenfour chaos, seed \
-         {seed}</title><style>{STYLE}</style><h1>tenfour under faults, seed \
+         {seed}</title><style>{PAGE_CSS}</style><h1>tenfour under faults, seed \
          {seed}</h1>{verdict_html}<p class=\"key\">Each mark is one operation, with latency on the \
          vertical axis: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● \
          write</span><span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ \
@@ -34,19 +34,19 @@ pub fn render_page(run: &RunReport) -> String {
          process. Yellow bar: pause. Blue bar: partition. Black bar: slow node or \
          full disk. Tick: kill. Ring: wiped directory or corrupted files. Hover over a \
          mark for details.</p>{}<pre>{}</pre></html>\n",
-        colour_for_operation_kind("read"),
-        colour_for_operation_kind("write"),
-        colour_for_operation_kind("failed"),
-        colour_for_operation_kind("unknown"),
-        colour_for_operation_kind("wrong"),
-        render_timeline(run),
-        escape_html(&run.render_text()),
-        seed = run.seed,
+        colour_for_category("read"),
+        colour_for_category("write"),
+        colour_for_category("failed"),
+        colour_for_category("unknown"),
+        colour_for_category("wrong"),
+        render_timeline(run_report),
+        escape_html(&run_report.render_text()),
+        seed = run_report.seed,
     )
 }
 
-fn colour_for_operation_kind(kind: &str) -> &'static str {
-    match kind {
+fn colour_for_category(category: &str) -> &'static str {
+    match category {
         "read" => "#4a7fb5",
         "write" => "#3a9a6a",
         "failed" => "#d98200",
@@ -55,16 +55,16 @@ fn colour_for_operation_kind(kind: &str) -> &'static str {
     }
 }
 
-fn render_timeline(run: &RunReport) -> String {
-    let run_end_us = run
+fn render_timeline(run_report: &RunReport) -> String {
+    let run_end_us = run_report
         .history
         .iter()
         .map(|record| record.end_us)
-        .chain(run.faults.iter().map(|fault| fault.until))
+        .chain(run_report.faults.iter().map(|fault| fault.until))
         .max();
     let pixels_per_us = (PAGE_WIDTH - LEFT_MARGIN - 10.0) / run_end_us.unwrap_or(1).max(1) as f64;
     let time_to_x = |time_us: u64| LEFT_MARGIN + time_us as f64 * pixels_per_us;
-    let mut victim_names: Vec<&str> = run
+    let mut victim_names: Vec<&str> = run_report
         .faults
         .iter()
         .map(|fault| fault.victim.as_str())
@@ -77,26 +77,26 @@ fn render_timeline(run: &RunReport) -> String {
         "<svg width=\"{PAGE_WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">"
     );
     draw_axes(&mut svg, run_end_us.unwrap_or(0), &time_to_x);
-    for record in &run.history {
+    for record in &run_report.history {
         draw_operation(&mut svg, record, time_to_x(record.start_us));
     }
-    for (lane_index, victim) in victim_names.iter().enumerate() {
+    for (lane_index, victim_name) in victim_names.iter().enumerate() {
         let y = lanes_top + lane_index as f64 * FAULT_LANE_HEIGHT;
         let _ = write!(
             svg,
             "<text x=\"4\" y=\"{:.1}\">{}</text>",
             y + 10.0,
-            escape_html(victim)
+            escape_html(victim_name)
         );
         let _ = write!(
             svg,
             "<path d=\"M{LEFT_MARGIN} {0:.1}H{PAGE_WIDTH}\" stroke=\"#eee\"/>",
             y + FAULT_LANE_HEIGHT / 2.0
         );
-        for fault in run
+        for fault in run_report
             .faults
             .iter()
-            .filter(|fault| fault.was_injected && fault.victim == *victim)
+            .filter(|fault| fault.was_injected && fault.victim == *victim_name)
         {
             let (left, width) = (
                 time_to_x(fault.at),
@@ -114,11 +114,11 @@ fn render_timeline(run: &RunReport) -> String {
                      stroke=\"#b00020\">",
                     y + FAULT_LANE_HEIGHT / 2.0
                 ),
-                name => format!(
+                kind_name => format!(
                     "<rect x=\"{left:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" \
                      fill=\"{}\">",
                     y + 2.0,
-                    match name.split('-').next() {
+                    match kind_name.split('-').next() {
                         Some("pause") => "#c9b458",
                         Some("cut") => "#4a7fb5",
                         _ => "#222",
@@ -166,7 +166,7 @@ fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
     }
     let tick_interval_s = [1, 2, 5, 10, 30, 60, 300]
         .into_iter()
-        .find(|step| end_us / 1_000_000 / step <= 20)
+        .find(|interval_s| end_us / 1_000_000 / interval_s <= 20)
         .unwrap_or(600);
     for second in (0..=end_us / 1_000_000).step_by(usize::try_from(tick_interval_s).unwrap_or(600))
     {
@@ -181,13 +181,13 @@ fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
 
 fn draw_operation(svg: &mut String, record: &Record, x: f64) {
     let y_pos = latency_to_y(record.end_us.saturating_sub(record.start_us));
-    let kind = match record.outcome.kind() {
+    let category = match record.outcome.kind_name() {
         "ok" | "refused" if record.action.is_write() => "write",
         "ok" | "refused" => "read",
         failure_kind => failure_kind,
     };
-    let colour = colour_for_operation_kind(kind);
-    if matches!(kind, "read" | "write") {
+    let colour = colour_for_category(category);
+    if matches!(category, "read" | "write") {
         let _ = write!(
             svg,
             "<circle cx=\"{x:.1}\" cy=\"{y_pos:.1}\" r=\"1.4\" fill=\"{colour}\" fill-opacity=\".6\"/>"
@@ -196,7 +196,7 @@ fn draw_operation(svg: &mut String, record: &Record, x: f64) {
     }
     let tooltip = format!(
         "{} {} via {}: {:?}",
-        record.action.kind(),
+        record.action.kind_name(),
         record.key,
         record.endpoint,
         record.outcome

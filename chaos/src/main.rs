@@ -86,14 +86,16 @@ async fn run_subcommand(command: Command, namespace_error: Option<anyhow::Error>
     match command {
         Command::Run(arguments) => run::run(arguments, namespace_error).await,
         Command::Bounds(arguments) => bounds::check_recovery_limits(arguments).await,
-        Command::Hosts(arguments) => hosts::run(arguments, namespace_error).await,
+        Command::Hosts(arguments) => hosts::run_host_loss_test(arguments, namespace_error).await,
         Command::Split(arguments) => split::run(arguments).await,
-        Command::DirectReads(arguments) => direct_reads::run(arguments, namespace_error).await,
+        Command::DirectReads(arguments) => {
+            direct_reads::run_direct_reads_benchmark(arguments, namespace_error).await
+        }
         Command::DirectReadsClient(arguments) => direct_reads::run_client(arguments).await,
         Command::Check { history } => {
-            let mut history = history::load(&history)?;
-            history.extend(expiry::possible_expirations(&history, true));
-            let violations = checks::check(&history);
+            let mut records = history::load(&history)?;
+            records.extend(expiry::possible_expirations(&records, true));
+            let violations = checks::check(&records);
             for violation in &violations {
                 println!(
                     "{} at {:.3} s: {}",

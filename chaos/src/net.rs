@@ -82,14 +82,14 @@ impl TestNetwork {
             .enumerate()
             .map(|(process_index, name)| (name.clone(), address_for(process_index)))
             .collect();
-        let mut script = format!(
+        let mut setup_script = format!(
             "set -e\nip link set lo up\nip addr replace {ROUTER_ADDRESS}/32 dev lo\nmkdir -p /run/netns\n\
              mountpoint -q /run/netns || mount -t tmpfs tenfour-chaos /run/netns\n\
              echo 1 > /proc/sys/net/ipv4/ip_forward\necho 1 > /proc/sys/net/ipv4/ip_nonlocal_bind\n"
         );
         for (name, address) in &addresses_by_process {
             let _ = write!(
-                script,
+                setup_script,
                 "ip netns del {name} 2>/dev/null || true\nip link del {name} 2>/dev/null || \
                  true\nip netns add {name}\nip link add {name} type veth peer name eth0 netns \
                  {name}\nip link set {name} up\nip route replace {address}/32 dev {name} src \
@@ -98,7 +98,7 @@ impl TestNetwork {
                  {ROUTER_ADDRESS} dev eth0\nEND\n"
             );
         }
-        run_command("sh", &[], &script)
+        run_command("sh", &[], &setup_script)
             .context("failed to set up the network namespaces of the cluster's processes")?;
         Ok(Self {
             addresses_by_process,
@@ -106,10 +106,10 @@ impl TestNetwork {
     }
 
     /// Returns the address of a process.
-    pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
+    pub fn address(&self, process_name: &str) -> Option<Ipv4Addr> {
         self.addresses_by_process
             .iter()
-            .find(|(candidate_name, _)| candidate_name == name)
+            .find(|(candidate_name, _)| candidate_name == process_name)
             .map(|(_, address)| *address)
     }
 

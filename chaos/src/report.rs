@@ -68,12 +68,12 @@ impl RunReport {
     pub fn operation_stats(&self) -> BTreeMap<&'static str, OperationStats> {
         let mut stats_by_kind: BTreeMap<&'static str, OperationStats> = BTreeMap::new();
         for record in &self.history {
-            let stats = stats_by_kind.entry(record.action.kind()).or_default();
+            let stats = stats_by_kind.entry(record.action.kind_name()).or_default();
             *stats
                 .count_by_outcome
-                .entry(record.outcome.kind())
+                .entry(record.outcome.kind_name())
                 .or_default() += 1;
-            if matches!(record.outcome.kind(), "ok" | "refused") {
+            if matches!(record.outcome.kind_name(), "ok" | "refused") {
                 stats
                     .latencies_us
                     .push(record.end_us.saturating_sub(record.start_us));
@@ -106,7 +106,7 @@ impl RunReport {
         let mut completion_times_us: Vec<u64> = self
             .history
             .iter()
-            .filter(|record| matches!(record.outcome.kind(), "ok" | "refused"))
+            .filter(|record| matches!(record.outcome.kind_name(), "ok" | "refused"))
             .map(|record| record.end_us)
             .collect();
         completion_times_us.sort_unstable();

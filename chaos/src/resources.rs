@@ -33,7 +33,7 @@ pub struct ProcessUsage {
 /// Returns the current usage of each process, by name.
 pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, ProcessUsage> {
     cluster
-        .pids()
+        .running_pids()
         .into_iter()
         .filter_map(|(name, pid)| Some((name, process_usage(pid)?)))
         .collect()
@@ -42,8 +42,11 @@ pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, ProcessUsage> {
 fn process_usage(pid: i32) -> Option<ProcessUsage> {
     let memory_kib = read_status_kib(pid, "VmRSS:")?;
     let is_metadata_table_file = |entry: &DirEntry| {
-        std::fs::read_link(entry.path())
-            .is_ok_and(|file| file.parent().is_some_and(|dir| dir.ends_with("tables")))
+        std::fs::read_link(entry.path()).is_ok_and(|file_path| {
+            file_path
+                .parent()
+                .is_some_and(|dir| dir.ends_with("tables"))
+        })
     };
     let open_fds = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let descriptor_count = open_fds
@@ -63,10 +66,10 @@ pub fn peak_memory_kib(pid: i32) -> Option<u64> {
 
 fn read_status_kib(pid: i32, field_prefix: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status
+    let field_value = status
         .lines()
         .find_map(|line| line.strip_prefix(field_prefix))?;
-    line.split_whitespace().next()?.parse().ok()
+    field_value.split_whitespace().next()?.parse().ok()
 }
 
 /// Reports processes that use too much memory or leak file descriptors.
@@ -87,7 +90,7 @@ pub fn check_usage(
         }
         let Some(usage_at_start) = initial_usage
             .get(name)
-            .filter(|earlier_usage| earlier_usage.pid == usage_at_end.pid)
+            .filter(|usage_at_start| usage_at_start.pid == usage_at_end.pid)
         else {
             continue;
         };
@@ -113,19 +116,19 @@ pub fn check_exits(
     run_start_unix_us: u64,
 ) -> Vec<Violation> {
     let mut violations: Vec<Violation> =
-        unexplained_exits(&cluster.exit_log_lines(), faults, run_start_unix_us)
+        find_unexplained_exits(&cluster.exit_log_lines(), faults, run_start_unix_us)
             .into_iter()
             .map(|text| Violation::new("I9", text))
             .collect();
     for (name, log) in cluster.logs() {
-        let panics = log.lines().filter(|line| line.contains("panicked at"));
-        violations.extend(panics.map(|line| Violation::new("I9", format!("{name}: {line}"))));
+        let panic_lines = log.lines().filter(|line| line.contains("panicked at"));
+        violations.extend(panic_lines.map(|line| Violation::new("I9", format!("{name}: {line}"))));
     }
     violations
 }
 
 /// Returns a description of each process exit that no fault explains.
-fn unexplained_exits(
+fn find_unexplained_exits(
     exit_log_lines: &[String],
     faults: &[InjectedFault],
     run_start_unix_us: u64,
@@ -216,7 +219,7 @@ mod tests {
         };
         let exit_line_with_status = |status: &str| exit_line_at("20T23:59:30", status);
         let count_unexplained = |line: String, faults: &[InjectedFault]| {
-            unexplained_exits(&[line], faults, run_start_unix_us).len()
+            find_unexplained_exits(&[line], faults, run_start_unix_us).len()
         };
         assert_eq!(
             count_unexplained(
@@ -236,9 +239,9 @@ mod tests {
             ),
             1
         );
-        let wipe_fault = |victim: &str| InjectedFault {
+        let wipe_fault = |victim_name: &str| InjectedFault {
             kind: FaultKind::WipeNode,
-            victim: victim.to_owned(),
+            victim: victim_name.to_owned(),
             at: 20_000_000,
             ..kill_fault.clone()
         };
@@ -285,6 +288,6 @@ mod tests {
     fn detects_process_killed_at_shutdown() {
         let line = "2026-12-20T08:15:30.123456Z  WARN a process did not stop in time; killing it \
              process=\"node-01\"";
-        assert_eq!(unexplained_exits(&[line.to_owned()], &[], 0).len(), 1);
+        assert_eq!(find_unexplained_exits(&[line.to_owned()], &[], 0).len(), 1);
     }
 }

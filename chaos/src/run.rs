@@ -8,8 +8,12 @@
 use crate::checks;
 use crate::checks::Violation;
 use crate::checks::availability;
-use crate::checks::availability::{RECOVERY_TIMEOUT, read_all, write_all};
-use crate::checks::convergence::{self, REPAIR_TIMEOUT, StripeTable, convergence_violation};
+use crate::checks::availability::{
+    RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
+};
+use crate::checks::convergence::{
+    self, REPAIR_TIMEOUT, StripeTable, unreachable_cluster_violation,
+};
 use crate::checks::disks::{self, DiskReport};
 use crate::checks::handles;
 use crate::checks::health;
@@ -135,15 +139,15 @@ impl RunArguments {
 
 /// Returns the binary under test: `explicit_path` if given, otherwise the `tenfour` next to this
 /// program. Under `cargo run`, first rebuilds the default binary, which could be stale.
-pub fn resolve_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
+pub fn find_or_build_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
     let binary_path = match explicit_path {
         Some(explicit_path) => explicit_path.to_path_buf(),
         None => std::env::current_exe()?.with_file_name("tenfour"),
     };
     if explicit_path.is_none()
-        && let Some(cargo) = std::env::var_os("CARGO")
+        && let Some(cargo_path) = std::env::var_os("CARGO")
     {
-        build_binary(&cargo, &binary_path)?;
+        build_binary(&cargo_path, &binary_path)?;
     }
     if !binary_path.is_file() {
         let path = binary_path.display();
@@ -216,22 +220,22 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
         .then(tempfile::tempdir)
         .transpose()?;
     let keep_dir = arguments.keep.as_deref();
-    let dir = keep_dir
+    let run_dir = keep_dir
         .or(temp_dir.as_ref().map(TempDir::path))
         .context("the run has no working directory")?
         .to_path_buf();
-    let report = match run_cluster(&arguments, seed, &fault_kinds, &dir).await {
+    let report = match run_on_new_cluster(&arguments, seed, &fault_kinds, &run_dir).await {
         Ok(report) => report,
         Err(error) => {
             keep_temp_dir(temp_dir);
             return Err(error);
         }
     };
-    save_faults(&dir.join("faults.jsonl"), &report)?;
-    std::fs::write(dir.join("report.html"), html::render_page(&report))?;
+    save_faults(&run_dir.join("faults.jsonl"), &report)?;
+    std::fs::write(run_dir.join("report.html"), html::render_page(&report))?;
     println!("{}", report.render_text());
     if report.violations.is_empty() {
-        remove_cluster_data(&dir.join("cluster"))?;
+        remove_cluster_data(&run_dir.join("cluster"))?;
     }
     if !report.violations.is_empty() {
         keep_temp_dir(temp_dir);
@@ -249,34 +253,34 @@ pub fn keep_temp_dir(temp_dir: Option<TempDir>) {
     }
 }
 
-/// Starts a cluster in `dir`, runs the workload, stops the cluster, and checks the history and the
+/// Starts a cluster in `run_dir`, runs the workload, stops the cluster, and checks the history and the
 /// disks.
-async fn run_cluster(
+async fn run_on_new_cluster(
     arguments: &RunArguments,
     seed: u64,
     fault_kinds: &[FaultKind],
-    dir: &Path,
+    run_dir: &Path,
 ) -> Result<RunReport> {
     let options = ClusterOptions {
-        tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+        tenfour_binary: find_or_build_binary(arguments.tenfour.as_deref())?,
         node_count: arguments.nodes,
         gateway_count: arguments.gateways,
         is_isolated: fault_kinds.iter().any(|kind| kind.needs_namespaces()),
         is_cache_enabled: true,
         // Gateways repack small objects once a day. Shorten their day, so that repacking happens
         // during the run.
-        lifecycle_day: Some(Duration::from_secs(20)),
+        lifecycle_day_length: Some(Duration::from_secs(20)),
         should_encrypt_objects: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
         is_wire_encryption_disabled: false,
     };
-    let mut cluster = Cluster::start(dir, &options).await?;
+    let mut cluster = Cluster::start(run_dir, &options).await?;
     let (recorder, start_unix_time) = (
         HistoryRecorder::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
-    let result = LocalSet::new()
-        .run_until(run_workload(
+    let workload_result = LocalSet::new()
+        .run_until(run_load_and_faults(
             &cluster,
             arguments,
             seed,
@@ -285,9 +289,9 @@ async fn run_cluster(
         ))
         .await;
     // Save the history even if the run failed, so that it can still be checked.
-    save(&dir.join("history.jsonl"), &recorder.records())?;
+    save(&run_dir.join("history.jsonl"), &recorder.records())?;
     let stop_result = cluster.stop().await;
-    let (mut report, stripe_table) = result?;
+    let (mut report, stripe_table) = workload_result?;
     if let Err(error) = stop_result {
         report
             .violations
@@ -300,9 +304,10 @@ async fn run_cluster(
         run_start_unix_us,
     ));
     if let Some(stripe_table) = stripe_table {
-        let (data_dir, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
-        let disk_check_task =
-            tokio::task::spawn_blocking(move || disks::check(&data_dir, &stripe_table, no_orphans));
+        let (cluster_dir, no_orphans) = (run_dir.join("cluster"), arguments.no_orphans);
+        let disk_check_task = tokio::task::spawn_blocking(move || {
+            disks::check(&cluster_dir, &stripe_table, no_orphans)
+        });
         let (disk_report, disk_violations) = disk_check_task.await?;
         report.violations.extend(disk_violations);
         report.disk_report = disk_report;
@@ -346,7 +351,7 @@ pub fn remove_cluster_data(cluster_dir: &Path) -> Result<()> {
 ///
 /// Returns the report and the final stripe table, which holds the metadata of all stripes. The
 /// table is `None` if it could not be read after the cluster became idle.
-async fn run_workload(
+async fn run_load_and_faults(
     cluster: &Cluster,
     arguments: &RunArguments,
     seed: u64,
@@ -368,10 +373,12 @@ async fn run_workload(
         .iter()
         .filter(|_| !encrypts_objects(seed))
     {
-        direct_readers.push(DirectReader::prepare(endpoint, seed).await?);
+        direct_readers.push(DirectReader::connect_and_store_objects(endpoint, seed).await?);
     }
-    let (process_count, initial_usage) =
-        (cluster.pids().len(), resources::usage_by_process(cluster));
+    let (process_count, initial_usage) = (
+        cluster.running_pids().len(),
+        resources::usage_by_process(cluster),
+    );
     let deadline = Instant::now() + load_duration;
     let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
@@ -391,11 +398,11 @@ async fn run_workload(
         let proxy = FaultInjectingProxy::start(address, seed).await?;
         let endpoint = Endpoint::open(
             format!("gateway-{gateway_number} proxy"),
-            &proxy.address,
+            &proxy.url,
             version_registry.clone(),
         )
         .await?;
-        let endpoint = endpoint.with_versioned_bucket(&proxy.address);
+        let endpoint = endpoint.with_versioned_bucket(&proxy.url);
         client_tasks.spawn_local(
             WorkloadClient::new(
                 PROXY_CLIENT_ID_BASE + gateway_number,
@@ -418,24 +425,24 @@ async fn run_workload(
         )?;
         intruder_tasks.spawn_local(intruder.run(deadline));
     }
-    let metadata =
+    let metadata_client =
         tenfour_daemon::connect::connect(&read_local_cluster_section(&cluster.dir)?).await?;
-    let election_task = tokio::spawn(ElectionMonitor::poll_replicas(
-        metadata.clone(),
+    let election_monitor_task = tokio::spawn(ElectionMonitor::poll_replicas(
+        metadata_client.clone(),
         META_REPLICA_COUNT as usize,
         recorder.clone(),
         deadline,
     ));
     let mut permission_tasks = JoinSet::new();
-    permission_tasks.spawn(permissions::run(
-        metadata.clone(),
+    permission_tasks.spawn(permissions::run_permission_workload(
+        metadata_client.clone(),
         cluster.http_endpoints.clone(),
         recorder.clone(),
         seed,
         deadline,
     ));
-    permission_tasks.spawn(sharing::run(
-        metadata.clone(),
+    permission_tasks.spawn(sharing::run_bucket_policy_workload(
+        metadata_client.clone(),
         cluster.http_endpoints.clone(),
         recorder.clone(),
         seed,
@@ -447,7 +454,7 @@ async fn run_workload(
         .cloned()
         .zip(cluster.rdma_endpoints.clone());
     let object_handle_workload = handles::run_handle_workload(
-        metadata.clone(),
+        metadata_client.clone(),
         http_and_rdma_addresses.collect(),
         recorder.clone(),
         seed,
@@ -467,7 +474,7 @@ async fn run_workload(
     );
     let inject_faults_and_await_restarts = async {
         sleep(FAULT_FREE_TIME.min(load_duration / 4)).await;
-        let faults = inject_faults(cluster, &metadata, planned_faults, recorder, seed).await;
+        let faults = inject_faults(cluster, &metadata_client, planned_faults, recorder, seed).await;
         (
             faults,
             Instant::now(),
@@ -476,7 +483,7 @@ async fn run_workload(
     };
     let ((faults, faults_ended_at, restart_result), health_samples) = tokio::join!(
         inject_faults_and_await_restarts,
-        health::sample_health_reports(cluster, &metadata, recorder, deadline)
+        health::sample_health_reports(cluster, &metadata_client, recorder, deadline)
     );
     client_tasks.join_all().await;
     let mut intruder_report = IntruderReport::default();
@@ -485,7 +492,7 @@ async fn run_workload(
         .await
         .into_iter()
         .for_each(|report| intruder_report.merge(report));
-    let election_monitor = election_task.await?;
+    let election_monitor = election_monitor_task.await?;
     let mut violations = election_monitor.violations.clone();
     violations.append(&mut intruder_report.violations);
     let object_handle_report = object_handle_task.await?;
@@ -508,8 +515,9 @@ async fn run_workload(
     }
     // Write through every endpoint before the final reads. The objects that these writes replace
     // are then garbage-collected while the reads run.
-    violations.extend(write_all(&endpoints, recorder, seed).await);
-    let (final_read_count, read_violations) = read_all(&endpoints, recorder, seed).await;
+    violations.extend(verify_endpoints_accept_writes(&endpoints, recorder, seed).await);
+    let (final_read_count, read_violations) =
+        verify_all_data_readable(&endpoints, recorder, seed).await;
     violations.extend(read_violations);
     // Recovery time starts when the faults end. It ends when all processes are running again, or at
     // the last failed operation if that is later. The final reads cannot measure it, because they
@@ -531,10 +539,10 @@ async fn run_workload(
         .as_ref()
         .ok()
         .map(|elapsed| time_since_faults + *elapsed);
-    let mut stopped_in_tolerance_check = Vec::new();
+    let mut processes_stopped_in_tolerance_check = Vec::new();
     if repair_result.is_ok() {
-        match health::verify_claimed_tolerance(cluster, &metadata, seed).await {
-            Ok(stopped_processes) => stopped_in_tolerance_check = stopped_processes,
+        match health::verify_claimed_tolerance(cluster, &metadata_client, seed).await {
+            Ok(stopped_processes) => processes_stopped_in_tolerance_check = stopped_processes,
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
@@ -558,7 +566,7 @@ async fn run_workload(
             violations.extend(convergence.violations());
             final_stripe_table = convergence.stripe_table.ok();
         }
-        Err(error) => violations.push(convergence_violation(&error)),
+        Err(error) => violations.push(unreachable_cluster_violation(&error)),
     }
     // `wait_for_convergence` checks only the stripes in the table, so it cannot detect a stripe
     // that was garbage-collected by mistake. Read everything again to detect that. One endpoint is
@@ -568,7 +576,7 @@ async fn run_workload(
         .all(|violation| violation.invariant != "I7")
     {
         violations.extend(
-            read_all(endpoints.get(..1).unwrap_or_default(), recorder, seed)
+            verify_all_data_readable(endpoints.get(..1).unwrap_or_default(), recorder, seed)
                 .await
                 .1,
         );
@@ -595,7 +603,7 @@ async fn run_workload(
         repair_time,
         final_read_count,
         health_samples,
-        processes_stopped_in_tolerance_check: stopped_in_tolerance_check,
+        processes_stopped_in_tolerance_check,
         final_usage_by_process: final_usage,
         rejected_request_count: intruder_report.rejected_request_count,
         aborted_upload_count: intruder_report.aborted_upload_count,
@@ -615,8 +623,10 @@ pub async fn open_endpoints(
     for (gateway_number, (http_address, rdma_address)) in
         (1..).zip(cluster.http_endpoints.iter().zip(&cluster.rdma_endpoints))
     {
-        let transport = rdma_address.split(':').next().unwrap_or_default();
-        for (protocol_name, address) in [("http", http_address), (transport, rdma_address)] {
+        let rdma_transport_name = rdma_address.split(':').next().unwrap_or_default();
+        for (protocol_name, address) in
+            [("http", http_address), (rdma_transport_name, rdma_address)]
+        {
             let open_future = Endpoint::open(
                 format!("gateway-{gateway_number} {protocol_name}"),
                 address,
@@ -633,7 +643,7 @@ fn time_to_last_failure(recorder: &HistoryRecorder, faults_ended_at: Instant) ->
     let faults_ended_us = recorder
         .now_us()
         .saturating_sub(u64::try_from(faults_ended_at.elapsed().as_micros()).unwrap_or(0));
-    let is_failure = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
+    let is_failure = |record: &Record| matches!(record.outcome.kind_name(), "failed" | "unknown");
     let last_failure_us = recorder
         .records()
         .iter()

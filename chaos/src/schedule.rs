@@ -33,7 +33,7 @@ pub const NODES_WITH_DATA_LOSS_MAX: usize = 2;
 /// the data is read.
 const BIT_FLIP_NODES_MAX: usize = 1;
 /// Maximum number of `KillNode` faults that start at the same time.
-const KILLED_AT_ONCE_MAX: usize = 4;
+const NODES_KILLED_TOGETHER_MAX: usize = 4;
 /// Time allowed for a killed process to restart. The supervisor waits up to 10 s before restarting
 /// it.
 const RESTART_TIME: Duration = Duration::from_secs(15);
@@ -150,7 +150,7 @@ impl FaultKind {
         !self.causes_outage() && (self.victim_role() == "node" || self == Self::CutGateway)
     }
 
-    fn has_duration(self) -> bool {
+    fn is_lasting(self) -> bool {
         self.needs_namespaces()
             || matches!(
                 self,
@@ -221,21 +221,21 @@ pub fn plan_faults(
         else {
             break;
         };
-        let mut victims: Vec<String> = (1..=process_counts.node_count)
+        let mut victim_names: Vec<String> = (1..=process_counts.node_count)
             .map(|number| format!("node-{number:02}"))
             .collect();
         if kind == FaultKind::KillMany {
-            victims.shuffle(&mut rng);
-            victims.truncate(rng.random_range(KILL_MANY_NODE_COUNT_RANGE));
+            victim_names.shuffle(&mut rng);
+            victim_names.truncate(rng.random_range(KILL_MANY_NODE_COUNT_RANGE));
         } else {
-            victims.extend(
+            victim_names.extend(
                 (1..=process_counts.meta_replica_count).map(|number| format!("meta-{number}")),
             );
-            victims.extend(
+            victim_names.extend(
                 (1..=process_counts.gateway_count).map(|number| format!("gateway-{number}")),
             );
         }
-        faults.extend(victims.into_iter().map(|victim| PlannedFault {
+        faults.extend(victim_names.into_iter().map(|victim| PlannedFault {
             start_offset,
             kind,
             victim,
@@ -275,7 +275,7 @@ fn plan_tolerable_faults(
             return faults;
         };
         let victim_count = if kind == FaultKind::KillNode {
-            rng.random_range(1..=KILLED_AT_ONCE_MAX)
+            rng.random_range(1..=NODES_KILLED_TOGETHER_MAX)
         } else {
             1
         };
@@ -300,7 +300,7 @@ fn plan_tolerable_faults(
                 ),
             };
             let duration = Duration::from_millis(rng.random_range(500..FAULT_DURATION_MS_MAX));
-            let duration = if kind.has_duration() {
+            let duration = if kind.is_lasting() {
                 duration
             } else {
                 Duration::ZERO
@@ -328,7 +328,7 @@ fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
         FaultKind::FlipBits => Duration::MAX,
         FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + SLOW_RECOVERY_TIME,
         FaultKind::WipeNode => fault.start_offset + REBUILD_TIME,
-        kind if kind.has_duration() => {
+        kind if kind.is_lasting() => {
             fault.start_offset + fault.duration + LASTING_FAULT_RECOVERY_TIME
         }
         _ => fault.start_offset + RESTART_TIME,
@@ -341,10 +341,10 @@ fn is_tolerable(
     fault: &PlannedFault,
     process_counts: ProcessCounts,
 ) -> bool {
-    let role_of = |name: &str| name.split('-').next().map(str::to_owned);
-    let same_role_faults = earlier_faults
-        .iter()
-        .filter(|earlier_fault| role_of(&earlier_fault.victim) == role_of(&fault.victim));
+    let role_of_process = |name: &str| name.split('-').next().map(str::to_owned);
+    let same_role_faults = earlier_faults.iter().filter(|earlier_fault| {
+        role_of_process(&earlier_fault.victim) == role_of_process(&fault.victim)
+    });
     let active_faults: Vec<&PlannedFault> = same_role_faults
         .filter(|earlier_fault| expected_recovery_offset(earlier_fault) > fault.start_offset)
         .collect();
@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn plan_stays_within_fault_tolerance() {
-        let mut plans_per_kind: BTreeMap<FaultKind, u32> = BTreeMap::new();
+        let mut plan_counts_by_kind: BTreeMap<FaultKind, u32> = BTreeMap::new();
         for seed in 0..200 {
             let faults = plan_faults(
                 seed,
@@ -407,7 +407,7 @@ mod tests {
                 if fault.kind.causes_outage() {
                     continue;
                 }
-                let affected_processes = |role: &str| -> BTreeSet<&str> {
+                let faulty_processes = |role: &str| -> BTreeSet<&str> {
                     let active_faults = faults.iter().filter(|other| {
                         !other.kind.causes_outage()
                             && other.start_offset <= fault.start_offset
@@ -419,26 +419,25 @@ mod tests {
                         .collect()
                 };
                 assert!(
-                    affected_processes("node").len() <= 4,
+                    faulty_processes("node").len() <= 4,
                     "seed {seed} at {:?}: {:?}",
                     fault.start_offset,
-                    affected_processes("node")
+                    faulty_processes("node")
                 );
                 assert!(
-                    affected_processes("meta").len() <= 1
-                        && affected_processes("gateway").len() <= 1,
+                    faulty_processes("meta").len() <= 1 && faulty_processes("gateway").len() <= 1,
                     "seed {seed}"
                 );
             }
             let kinds: BTreeSet<FaultKind> = faults.iter().map(|fault| fault.kind).collect();
             kinds
                 .into_iter()
-                .for_each(|kind| *plans_per_kind.entry(kind).or_insert(0) += 1);
+                .for_each(|kind| *plan_counts_by_kind.entry(kind).or_insert(0) += 1);
         }
-        assert_eq!(plans_per_kind.len(), FaultKind::value_variants().len());
+        assert_eq!(plan_counts_by_kind.len(), FaultKind::value_variants().len());
         assert!(
-            plans_per_kind.values().all(|count| *count > 150),
-            "number of plans (out of 200) that contain each kind: {plans_per_kind:?}"
+            plan_counts_by_kind.values().all(|count| *count > 150),
+            "number of plans (out of 200) that contain each kind: {plan_counts_by_kind:?}"
         );
     }
 

@@ -3,7 +3,7 @@
 //! This module is in the library, not the binary, so that the binary and the tests share one
 //! compilation of the commands.
 
-use crate::commands::operation::{self, Operation, format_error_chain, hosted_commands};
+use crate::commands::operation::{self, Operation, format_error_chain, gateway_command_registry};
 use crate::commands::{config, generate, join, support, up};
 use crate::demo;
 use anyhow::Result;
@@ -20,7 +20,7 @@ use tenfour_daemon::{exporter, log};
 /// Exit status for a server that should not run on this host. Either the configuration does not
 /// give the host the requested role, or the node was removed from the cluster. The service manager
 /// does not restart a process that exits with this status.
-const EXIT_NOT_CONFIGURED: u8 = 77;
+const EXIT_DO_NOT_RESTART: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
 
@@ -33,7 +33,7 @@ const EXIT_USAGE: u8 = 2;
     propagate_version = true,
     arg_required_else_help = true
 )]
-struct Arguments {
+struct CliArguments {
     #[command(subcommand)]
     command: Command,
 }
@@ -97,8 +97,8 @@ impl Command {
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
     disable_oversized_huge_pages();
-    let matches = Arguments::command().get_matches();
-    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let matches = CliArguments::command().get_matches();
+    let arguments = CliArguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let log_level = if arguments.command.is_server() {
         log::SERVER_DEFAULT_LEVEL
     } else {
@@ -109,14 +109,14 @@ pub fn main() -> ExitCode {
     }
     let log_init_result = log::init(log_level);
     if !arguments.command.is_server() {
-        exit_on_broken_pipe();
+        install_broken_pipe_hook();
     }
     match log_init_result.and_then(|()| run_command(arguments.command, &matches)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
         Err(error) if error.is::<RoleNotOnHostError>() || error.is::<NodeRemovedError>() => {
             log::report_error(&format!("tenfour: {}", format_error_chain(&error)));
-            ExitCode::from(EXIT_NOT_CONFIGURED)
+            ExitCode::from(EXIT_DO_NOT_RESTART)
         }
         Err(error) if error.is::<NoConfigFileError>() => {
             log::report_error(&format!("tenfour: {}", format_error_chain(&error)));
@@ -142,7 +142,7 @@ fn disable_oversized_huge_pages() {
 /// Installs a panic hook that exits silently if standard output is closed early, for example by
 /// `head`. The command may not have finished its work, so the exit status is not 0. It is that of a
 /// process killed by SIGPIPE.
-fn exit_on_broken_pipe() {
+fn install_broken_pipe_hook() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic_info| {
         let panic_message = panic_info.payload_as_str().unwrap_or_default();
@@ -173,7 +173,7 @@ fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
             command.worker_thread_count(core_count),
             tenfour_bench::run(command),
         ),
-        Command::Generate(command) => generate::run(command, Arguments::command()),
+        Command::Generate(command) => generate::run(command, CliArguments::command()),
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run_on_new_runtime(1, join::run(arguments)),
         Command::Meta(arguments) => {
@@ -186,7 +186,7 @@ fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
         }
         Command::Gateway(arguments) => process::run_on_new_runtime(
             core_count,
-            process::gateway::run(arguments, Some(hosted_commands)),
+            process::gateway::run(arguments, Some(gateway_command_registry)),
         ),
         Command::DemoCompare(arguments) => {
             process::run_on_new_runtime(1, demo::compare::run(arguments))
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn command_line_definition_is_consistent() {
-        Arguments::command().debug_assert();
+        CliArguments::command().debug_assert();
     }
 
     #[test]

@@ -45,11 +45,11 @@ impl Pattern {
     pub fn matches(&self, mut position: u64, mut data: &[u8]) -> bool {
         while !data.is_empty() {
             let expected = self.chunk_at(position, data.len());
-            let (head, rest) = data.split_at(expected.len());
-            if expected.is_empty() || head != &expected[..] {
+            let (compared_data, rest) = data.split_at(expected.len());
+            if expected.is_empty() || compared_data != &expected[..] {
                 return false;
             }
-            position += head.len() as u64;
+            position += compared_data.len() as u64;
             data = rest;
         }
         true

@@ -80,9 +80,9 @@ const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Maximum wait between two frames of a response body.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns `base_timeout` plus the time to transfer `bytes` at the slowest allowed rate.
-pub(crate) fn response_timeout(base_timeout: Duration, bytes: u64) -> Duration {
-    base_timeout + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+/// Returns `base_timeout` plus the time to transfer `transfer_bytes` at the slowest allowed rate.
+pub(crate) fn response_timeout(base_timeout: Duration, transfer_bytes: u64) -> Duration {
+    base_timeout + Duration::from_secs(transfer_bytes / BYTES_PER_SECOND_MIN)
 }
 
 /// The error of a failed request.
@@ -236,7 +236,7 @@ impl S3 {
         .map(to_query_parameter)
         .into();
         let page_xml = read_body(self.signed_client.send(request).await?.into_body()).await?;
-        Ok(xml::elements(&String::from_utf8_lossy(&page_xml), "VersionId").count())
+        Ok(xml::element_contents(&String::from_utf8_lossy(&page_xml), "VersionId").count())
     }
 
     /// Stores an object; returns its ETag without quotes.

@@ -208,16 +208,17 @@ impl SignedHttpClient {
             query,
             headers: extra_headers,
             body,
-            body_sha256: sha256,
+            body_sha256,
         } = unsigned_request;
         let amz_date = format_amz_date(now);
-        let path = format!("{}{path}", self.path_prefix);
-        let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
+        let full_path = format!("{}{path}", self.path_prefix);
+        let query_string =
+            canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = BTreeMap::from([
             ("host".to_owned(), self.host.clone()),
             (
                 "x-amz-content-sha256".to_owned(),
-                sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex),
+                body_sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex),
             ),
             ("x-amz-date".to_owned(), amz_date.clone()),
         ]);
@@ -249,8 +250,8 @@ impl SignedHttpClient {
         } = self;
         let canonical_request = CanonicalRequest {
             method: method.as_str(),
-            path: &path,
-            query: &query,
+            path: &full_path,
+            query: &query_string,
             headers: &normalized_headers,
             payload_hash: &collapse_spaces(&headers["x-amz-content-sha256"]),
         };
@@ -261,9 +262,12 @@ impl SignedHttpClient {
             service: self.service_name,
         };
         let authorization = signer.authorization_header(&canonical_request, &amz_date);
-        let query_separator = if query.is_empty() { "" } else { "?" };
+        let query_separator = if query_string.is_empty() { "" } else { "?" };
         let mut request_builder = Request::builder()
-            .uri(format!("{}{path}{query_separator}{query}", self.origin))
+            .uri(format!(
+                "{}{full_path}{query_separator}{query_string}",
+                self.origin
+            ))
             .header(header::AUTHORIZATION, authorization);
         if let (&Method::PUT, Some(body_len)) = (&method, body.size_hint().exact()) {
             request_builder = request_builder.header(header::CONTENT_LENGTH, body_len);
@@ -271,17 +275,17 @@ impl SignedHttpClient {
         for (name, value) in &headers {
             request_builder = request_builder.header(
                 name,
-                HeaderValue::from_bytes(value.as_bytes()).map_err(malformed_error)?,
+                HeaderValue::from_bytes(value.as_bytes()).map_err(request_build_error)?,
             );
         }
         request_builder
             .method(method)
             .body(body)
-            .map_err(malformed_error)
+            .map_err(request_build_error)
     }
 }
 
-fn malformed_error(error: impl Into<http::Error>) -> ClientError {
+fn request_build_error(error: impl Into<http::Error>) -> ClientError {
     ClientError::Malformed(error.into().to_string())
 }
 
@@ -360,7 +364,7 @@ mod tests {
         SignedHttpClient::new(&config, Duration::from_secs(1), Duration::from_secs(1))
     }
 
-    fn signed_request(endpoint: &str, unsigned_request: UnsignedRequest<'_>) -> Request<Body> {
+    fn sign_test_request(endpoint: &str, unsigned_request: UnsignedRequest<'_>) -> Request<Body> {
         new_client(endpoint)
             .unwrap()
             .sign(unsigned_request, UNIX_EPOCH + SIGNING_TIME)
@@ -383,7 +387,7 @@ mod tests {
     fn paths_are_validated_and_not_normalized() {
         for key in ["x/../y", "x/..", "..", ".", "./x", "/", "//x", "%2e%2e/x"] {
             let path = object_path("bucket", key).unwrap();
-            let request = signed_request(
+            let request = sign_test_request(
                 "http://host:9000",
                 UnsignedRequest::new(Method::DELETE, path.clone()),
             );
@@ -399,7 +403,7 @@ mod tests {
         ] {
             assert!(object_path(bucket, key).is_err(), "{bucket:?} {key:?}");
         }
-        let prefixed_request = signed_request(
+        let prefixed_request = sign_test_request(
             "http://host/s3/",
             UnsignedRequest::new(Method::GET, bucket_path("bucket").unwrap()),
         );
@@ -420,7 +424,7 @@ mod tests {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
         unsigned_request.body_sha256 = Some([0xab; 32]);
-        let request = signed_request("http://host:9000", unsigned_request);
+        let request = sign_test_request("http://host:9000", unsigned_request);
         assert_eq!(
             request.uri().query(),
             Some("partNumber=3&uploadId=a%2Fb%3D")

@@ -38,10 +38,10 @@ impl HttpPool {
         Self::Plain(build_client(connector))
     }
 
-    pub(crate) fn new_tls(mut connector: HttpConnector, config: ClientConfig) -> Self {
+    pub(crate) fn new_tls(mut connector: HttpConnector, tls_config: ClientConfig) -> Self {
         connector.enforce_http(false);
         let builder = HttpsConnectorBuilder::new()
-            .with_tls_config(config)
+            .with_tls_config(tls_config)
             .https_only()
             .enable_http1();
         Self::Tls(build_client(builder.wrap_connector(connector)))

@@ -1,19 +1,19 @@
 //! Parses the S3 responses that the SDK needs.
 
 use crate::ClientError;
-pub(crate) use tenfour_types::xml::{element_text, elements};
+pub(crate) use tenfour_types::xml::{element_contents, element_text};
 
 /// Checks that the document is well-formed and complete, and that its root element is called
-/// `name`.
-pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
-    tenfour_types::xml::has_complete_root(xml, name)
+/// `root_name`.
+pub(crate) fn check_root(xml: &str, root_name: &str) -> Result<(), ClientError> {
+    tenfour_types::xml::has_complete_root(xml, root_name)
         .then_some(())
-        .ok_or_else(|| missing_element_error(name))
+        .ok_or_else(|| missing_element_error(root_name))
 }
 
-fn missing_element_error(name: &str) -> ClientError {
+fn missing_element_error(element_name: &str) -> ClientError {
     ClientError::Malformed(format!(
-        "missing or invalid <{name}> element in the XML response"
+        "missing or invalid <{element_name}> element in the XML response"
     ))
 }
 
@@ -51,19 +51,20 @@ pub(crate) struct ListedObject {
 pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     check_root(xml, "ListBucketResult")?;
     let is_url_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
-    let decode_key = |entry_xml: &str, element_name: &str| -> Result<String, ClientError> {
-        let text = element_text(entry_xml, element_name)
-            .ok_or_else(|| missing_element_error(element_name))?;
-        Ok(if is_url_encoded {
-            url_decode(&text).unwrap_or(text)
-        } else {
-            text
-        })
-    };
+    let decode_key_or_prefix =
+        |entry_xml: &str, element_name: &str| -> Result<String, ClientError> {
+            let text = element_text(entry_xml, element_name)
+                .ok_or_else(|| missing_element_error(element_name))?;
+            Ok(if is_url_encoded {
+                url_decode(&text).unwrap_or(text)
+            } else {
+                text
+            })
+        };
     let parse_object = |entry_xml: &str| -> Result<ListedObject, ClientError> {
         let size = element_text(entry_xml, "Size").map_or(Ok(0), |size| size.trim().parse());
         Ok(ListedObject {
-            key: decode_key(entry_xml, "Key")?,
+            key: decode_key_or_prefix(entry_xml, "Key")?,
             size: size.map_err(|_| missing_element_error("Size"))?,
             etag: element_text(entry_xml, "ETag"),
             last_modified: element_text(entry_xml, "LastModified"),
@@ -79,11 +80,11 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
         None => continuation_token,
     };
     Ok(ObjectPage {
-        objects: elements(xml, "Contents")
+        objects: element_contents(xml, "Contents")
             .map(parse_object)
             .collect::<Result<_, _>>()?,
-        prefixes: elements(xml, "CommonPrefixes")
-            .map(|entry| decode_key(entry, "Prefix"))
+        prefixes: element_contents(xml, "CommonPrefixes")
+            .map(|prefix_xml| decode_key_or_prefix(prefix_xml, "Prefix"))
             .collect::<Result<_, _>>()?,
         next_token,
     })

@@ -19,8 +19,11 @@ use tenfour_rdma::{
 use tenfour_types::native;
 use tenfour_types::rdma_token::{self, control};
 
-fn arrival_fields(value: Arrival) {
-    let Arrival { value, bytes } = value;
+fn arrival_fields(arrival: Arrival) {
+    let Arrival {
+        value: arrival,
+        bytes,
+    } = arrival;
 }
 
 fn connect_error_variants(value: tenfour_rdma::ConnectError) {
@@ -343,13 +346,13 @@ async fn foreign_pair_methods(
 #[test]
 fn deprecated_methods_behave_as_released() {
     assert!(Provider::Tcp.available().is_ok());
-    let start = RemoteAddress { address: 8, key: 3 };
+    let base_address = RemoteAddress { address: 8, key: 3 };
     assert_eq!(
-        start.after(2),
+        base_address.after(2),
         Some(RemoteAddress {
             address: 10,
             key: 3
         })
     );
-    assert_eq!(start.after(u64::MAX), None);
+    assert_eq!(base_address.after(u64::MAX), None);
 }

@@ -136,8 +136,8 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
 #[test]
 fn every_public_call_is_covered() {
     let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
-    let this_file = include_str!("tasks.rs");
-    let mut call_count = 0;
+    let this_file_text = include_str!("tasks.rs");
+    let mut public_async_fn_count = 0;
     let mut pending_paths = vec![source_dir];
     while let Some(path) = pending_paths.pop() {
         if path.is_dir() {
@@ -145,19 +145,19 @@ fn every_public_call_is_covered() {
             pending_paths.extend(entries.map(|entry| entry.unwrap().path()));
             continue;
         }
-        let text = std::fs::read_to_string(&path).unwrap();
-        for text_after_fn_keyword in text.split("\n    pub async fn ").skip(1) {
+        let source_text = std::fs::read_to_string(&path).unwrap();
+        for text_after_fn_keyword in source_text.split("\n    pub async fn ").skip(1) {
             let fn_name = text_after_fn_keyword.split('(').next().unwrap();
             assert!(
-                this_file.contains(&format!(".{fn_name}(")) || fn_name == "connect",
+                this_file_text.contains(&format!(".{fn_name}(")) || fn_name == "connect",
                 "{fn_name} in {} is not called in client/tests/tasks.rs; add a call to it",
                 path.display()
             );
-            call_count += 1;
+            public_async_fn_count += 1;
         }
     }
     assert!(
-        call_count > 15,
-        "found only {call_count} public async functions in src/native; the search is probably broken"
+        public_async_fn_count > 15,
+        "found only {public_async_fn_count} public async functions in src/native; the search is probably broken"
     );
 }

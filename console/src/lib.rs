@@ -69,14 +69,14 @@ mod tests {
     #[test]
     fn all_referenced_assets_exist() {
         let page = find_asset("").expect("the index page should exist");
-        let text = std::str::from_utf8(page.bytes).expect("the index page should be UTF-8");
-        let references = referenced_paths(text);
+        let html = std::str::from_utf8(page.bytes).expect("the index page should be UTF-8");
+        let asset_paths = referenced_paths(html);
         assert_eq!(
-            references.len(),
+            asset_paths.len(),
             3,
-            "the page should reference a script, a stylesheet and an icon: {references:?}"
+            "the page should reference a script, a stylesheet and an icon: {asset_paths:?}"
         );
-        for path in references {
+        for path in asset_paths {
             assert!(
                 find_asset(path).is_some_and(|asset_file| !asset_file.bytes.is_empty()),
                 "{path}"
@@ -87,12 +87,12 @@ mod tests {
 
     #[test]
     fn page_has_no_inline_scripts_or_styles() {
-        let text = std::str::from_utf8(find_asset("").expect("the index page should exist").bytes)
+        let html = std::str::from_utf8(find_asset("").expect("the index page should exist").bytes)
             .expect("the index page should be UTF-8");
-        assert!(!text.contains("<style") && !text.contains("style=") && !text.contains("onload="));
+        assert!(!html.contains("<style") && !html.contains("style=") && !html.contains("onload="));
         assert_eq!(
-            text.matches("<script").count(),
-            text.matches("<script src=").count()
+            html.matches("<script").count(),
+            html.matches("<script src=").count()
         );
     }
 

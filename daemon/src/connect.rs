@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_metadata_client::{ConfigScope, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{ConfigScope, Metadata, MetadataClientOptions, MetadataError};
 use tenfour_types::{Level, LogLimiter, TimeScale, WireEncryption};
 use tokio::time::{Instant, sleep};
 
@@ -44,22 +44,27 @@ pub struct ClusterOptions {
 impl ClusterOptions {
     /// Returns the cluster that `--data` or `--config` selects. If neither is given, tries
     /// `./tenfour-data`, then the configuration files in `/etc/tenfour`.
-    pub fn find(&self) -> Option<ClusterLocation> {
-        let data = self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
-        let config =
-            if self.data.is_some() || self.config.is_some() || data.join("cluster.toml").exists() {
-                self.config.clone()
-            } else {
-                let files = CONFIG_FILE_SEARCH_ORDER
-                    .map(|name| Path::new(config::DEFAULT_SHARED_FILE_PATH).with_file_name(name));
-                Some(files.into_iter().find(|file| file.exists())?)
-            };
-        Some(ClusterLocation { data, config })
+    pub fn find_cluster(&self) -> Option<ClusterLocation> {
+        let data_dir = self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+        let config_path = if self.data.is_some()
+            || self.config.is_some()
+            || data_dir.join("cluster.toml").exists()
+        {
+            self.config.clone()
+        } else {
+            let candidate_paths = CONFIG_FILE_SEARCH_ORDER
+                .map(|name| Path::new(config::DEFAULT_SHARED_FILE_PATH).with_file_name(name));
+            Some(candidate_paths.into_iter().find(|file| file.exists())?)
+        };
+        Some(ClusterLocation {
+            data_dir,
+            config_path,
+        })
     }
 
-    /// Like `find`, but fails if there is no cluster.
-    pub fn resolve(&self) -> Result<ClusterLocation> {
-        self.find().context(
+    /// Like `find_cluster`, but fails if there is no cluster.
+    pub fn require_cluster(&self) -> Result<ClusterLocation> {
+        self.find_cluster().context(
             "no cluster found in ./tenfour-data or /etc/tenfour: pass --data DIR or --config FILE, \
              or start one with `tenfour up`. On a host of an installed cluster, run this command as a user who may read \
              /etc/tenfour",
@@ -71,10 +76,10 @@ impl ClusterOptions {
 #[derive(Clone, Debug)]
 pub struct ClusterLocation {
     /// Data directory of a cluster run by `tenfour up`.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// Configuration file of any process of the cluster. If set, it takes precedence over the data
     /// directory.
-    pub config: Option<PathBuf>,
+    pub config_path: Option<PathBuf>,
 }
 
 impl ClusterLocation {
@@ -82,11 +87,11 @@ impl ClusterLocation {
     /// the section's process-wide options, such as `timeout_scale` and the feature level, to this
     /// process.
     pub fn load_cluster_section(&self) -> Result<ClusterSection> {
-        let (mut section, config_path) = match &self.config {
+        let (mut section, config_path) = match &self.config_path {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
             None => (
-                read_local_cluster_section(&self.data)?,
-                self.data.join("gateway-1").join("config.toml"),
+                read_local_cluster_section(&self.data_dir)?,
+                self.data_dir.join("gateway-1").join("config.toml"),
             ),
         };
         section.add_known_replicas(&config_path);
@@ -97,28 +102,28 @@ impl ClusterLocation {
 
 /// Returns the connection settings of the single-machine cluster in the given data directory. This
 /// works even while another process is running the cluster.
-pub fn read_local_cluster_section(root: &Path) -> Result<ClusterSection> {
-    let plan_file = root.join("cluster.toml");
-    if !plan_file.try_exists().with_path(&plan_file)? {
+pub fn read_local_cluster_section(data_dir: &Path) -> Result<ClusterSection> {
+    let plan_path = data_dir.join("cluster.toml");
+    if !plan_path.try_exists().with_path(&plan_path)? {
         bail!(
             "no cluster found in {} (no cluster.toml): pass its directory with --data, or start \
              one with `tenfour up`",
-            root.display()
+            data_dir.display()
         );
     }
     // Use the timeout scale with which the cluster was last started.
-    let replica_config_path = root.join("meta-1").join("config.toml");
+    let replica_config_path = data_dir.join("meta-1").join("config.toml");
     let timeout_scale = match replica_config_path.exists() {
         true => {
-            config::read::<CommonConfig>(&replica_config_path)?
+            config::read_toml_file::<CommonConfig>(&replica_config_path)?
                 .cluster
                 .timeout_scale
         }
         false => TimeScale::default(),
     };
     Ok(cluster_section_from_plan(
-        &root.canonicalize().with_path(root)?,
-        &config::read(&plan_file)?,
+        &data_dir.canonicalize().with_path(data_dir)?,
+        &config::read_toml_file(&plan_path)?,
         timeout_scale,
     ))
 }
@@ -126,13 +131,13 @@ pub fn read_local_cluster_section(root: &Path) -> Result<ClusterSection> {
 /// Builds the `[cluster]` section for a single-machine cluster. `plan` holds the cluster's id and
 /// addresses, as saved by `tenfour up`.
 pub(crate) fn cluster_section_from_plan(
-    root: &Path,
+    data_dir: &Path,
     plan: &Plan,
     timeout_scale: TimeScale,
 ) -> ClusterSection {
     ClusterSection {
         id: plan.cluster.clone(),
-        key_file: root.join("cluster.key"),
+        key_file: data_dir.join("cluster.key"),
         metadata: plan.metadata.iter().copied().map(Into::into).collect(),
         timeout_scale,
         level: Some(Level::process_max()).filter(|level| *level < Level::NEWEST),
@@ -161,25 +166,25 @@ pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
 }
 
 async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
-    let config = MetadataConfig {
+    let config = MetadataClientOptions {
         cluster: section.cluster_id()?,
-        cluster_key: section.cluster_key()?,
+        cluster_key: section.read_cluster_key()?,
         replica_addresses: section.metadata.clone(),
         timeout: Duration::from_secs(10),
     };
-    let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
-    let peer_list = peers.join(", ");
+    let replica_addresses: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
+    let replica_list = replica_addresses.join(", ");
     Metadata::connect_with_scope(config, scope)
         .await
         .map_err(|error| {
             let message = match &error {
                 MetadataError::ClusterMismatch(_) => format!(
-                    "the metadata replicas at {peer_list} rejected this process: check that `id`, \
+                    "the metadata replicas at {replica_list} rejected this process: check that `id`, \
                  `wire_encryption` and the key in {} match the replicas' settings",
                     section.key_file.display()
                 ),
                 _ => format!(
-                    "no metadata replica responded at {peer_list}: check that the replicas are running \
+                    "no metadata replica responded at {replica_list}: check that the replicas are running \
                  and reachable (a single-machine cluster is started with `tenfour up`)"
                 ),
             };

@@ -8,7 +8,7 @@
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterLocation, ClusterOptions, connect};
 use crate::hosts::parse_listen_address;
-use crate::local::layout::counter_sockets;
+use crate::local::layout::metrics_sockets;
 use crate::metrics::{self, MetricsPage};
 use crate::process::wait_for_shutdown_signal;
 use crate::report::counters;
@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_report::lifecycle::LifecycleProgress;
-use tenfour_report::model::{Health, HealthTimeLimits};
+use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::{backups, usage};
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
@@ -50,7 +50,7 @@ pub struct ExporterArguments {
 
 /// The sources that a scrape queries.
 struct Exporter {
-    cluster: ClusterLocation,
+    cluster_location: ClusterLocation,
     cluster_section: ClusterSection,
     metadata: OnceCell<Metadata>,
     max_buckets: usize,
@@ -63,11 +63,11 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
         listen,
         buckets: max_buckets,
     } = arguments;
-    let cluster = cluster.resolve()?;
-    let section = cluster.load_cluster_section()?;
+    let cluster_location = cluster.require_cluster()?;
+    let cluster_section = cluster_location.load_cluster_section()?;
     let exporter = Exporter {
-        cluster,
-        cluster_section: section,
+        cluster_location,
+        cluster_section,
         metadata: OnceCell::new(),
         max_buckets,
     };
@@ -98,7 +98,7 @@ impl Exporter {
             );
         }
         page.add_metadata_up(result.is_ok());
-        match gateway_metrics_sockets(&self.cluster) {
+        match gateway_metrics_sockets(&self.cluster_location) {
             Ok(sockets) => {
                 page.add_gateway_counters(&counters::read_per_gateway(&sockets).await);
                 page.add_request_metrics(&counters::read_request_metrics(&sockets).await);
@@ -115,17 +115,17 @@ impl Exporter {
             .await?;
         // Run the queries concurrently. An unreachable replica delays each one by a timeout, and
         // those delays must not add up.
-        let budget = HealthTimeLimits {
+        let time_limits = HealthTimeLimits {
             response_timeout: SCRAPE_STEP_TIMEOUT,
             misplaced_scan_timeout: SCRAPE_STEP_TIMEOUT,
             full_scan_timeout: Duration::ZERO,
-            ..HealthTimeLimits::polling()
+            ..HealthTimeLimits::for_polling()
         };
         let (health, flush_waits, replica_metrics, backups, lifecycle_progress) = tokio::join!(
-            Health::collect(metadata, budget),
+            ClusterHealth::collect(metadata, time_limits),
             metadata.flush_waits(),
-            metadata.metrics(),
-            backups::fetch_or_default(metadata),
+            metadata.replica_metrics(),
+            backups::fetch_catalog_or_empty(metadata),
             LifecycleProgress::fetch(metadata),
         );
         let health = health?;
@@ -145,8 +145,11 @@ impl Exporter {
     async fn add_bucket_metrics(&self, metadata: &Metadata, page: &mut MetricsPage) {
         let config = metadata.config();
         if (1..=self.max_buckets).contains(&config.buckets.len())
-            && let Ok(Ok(Some(bucket_usage))) =
-                timeout(BUCKET_USAGE_TIMEOUT, usage::fetch(metadata, &config, None)).await
+            && let Ok(Ok(Some(bucket_usage))) = timeout(
+                BUCKET_USAGE_TIMEOUT,
+                usage::fetch_reports(metadata, &config, None),
+            )
+            .await
         {
             page.add_bucket_usage(&bucket_usage);
         }
@@ -155,9 +158,9 @@ impl Exporter {
 
 /// Returns the metrics sockets of this machine's gateways: all gateways of a `tenfour up` cluster,
 /// or the one gateway in the `--config` file.
-pub fn gateway_metrics_sockets(cluster: &ClusterLocation) -> Result<Vec<PathBuf>> {
-    let Some(config_path) = &cluster.config else {
-        return counter_sockets(&cluster.data);
+pub fn gateway_metrics_sockets(cluster_location: &ClusterLocation) -> Result<Vec<PathBuf>> {
+    let Some(config_path) = &cluster_location.config_path else {
+        return metrics_sockets(&cluster_location.data_dir);
     };
     // `--config` may name the file of a storage node or metadata replica. Then there is no gateway
     // to query.
@@ -169,11 +172,11 @@ pub fn gateway_metrics_sockets(cluster: &ClusterLocation) -> Result<Vec<PathBuf>
 }
 
 /// Scrapes once, without per-bucket metrics, and returns the page in Prometheus text format.
-pub async fn scrape_once(cluster: &ClusterLocation) -> Result<String> {
-    let section = cluster.load_cluster_section()?;
+pub async fn scrape_once(cluster_location: &ClusterLocation) -> Result<String> {
+    let cluster_section = cluster_location.load_cluster_section()?;
     let exporter = Exporter {
-        cluster: cluster.clone(),
-        cluster_section: section,
+        cluster_location: cluster_location.clone(),
+        cluster_section,
         metadata: OnceCell::new(),
         max_buckets: 0,
     };

@@ -58,7 +58,7 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
         .mode(0o600)
         .open(&temp_path)
         .with_context(error_context)?;
-    preserve_owner(&file, path).with_context(error_context)?;
+    preserve_owner_if_root(&file, path).with_context(error_context)?;
     file.write_all(text.as_bytes())
         .with_context(error_context)?;
     file.sync_all().with_context(error_context)?;
@@ -115,7 +115,7 @@ pub fn parent_dir(path: &Path) -> &Path {
 
 /// When root replaces a file, gives the new file the old one's owner, so that the cluster's service
 /// user can still read it.
-fn preserve_owner(file: &File, replaced_path: &Path) -> io::Result<()> {
+fn preserve_owner_if_root(file: &File, replaced_path: &Path) -> io::Result<()> {
     match replaced_path.metadata() {
         Ok(metadata) if geteuid().is_root() && metadata.uid() != 0 => {
             fchown(file, Some(metadata.uid()), Some(metadata.gid()))

@@ -12,20 +12,23 @@ use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
 use tenfour_rdma::{listen_addresses_for_name, reachable_addresses};
 use tenfour_types::{HostPort, is_host_name};
 
-pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
+pub fn resolve_listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),
-        HostPort::Name(name) => Ok(SocketAddr::new(resolve_local(name.name())?, name.port())),
+        HostPort::Name(name) => Ok(SocketAddr::new(
+            resolve_to_local_ip(name.name())?,
+            name.port(),
+        )),
     }
 }
 
-/// Like `listen_address`, but returns the wildcard address if the machine's own name resolves only
+/// Like `resolve_listen_address`, but returns the wildcard address if the machine's own name resolves only
 /// to loopback. Use it only for a service that authenticates its peers.
 pub fn listen_address_or_wildcard(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),
         HostPort::Name(name) => {
-            let addresses = listen_addresses_for_name(name.name(), resolve(name.name())?)?;
+            let addresses = listen_addresses_for_name(name.name(), lookup_host(name.name())?)?;
             Ok(SocketAddr::new(
                 first_bindable_address(name.name(), addresses)?,
                 name.port(),
@@ -36,24 +39,24 @@ pub fn listen_address_or_wildcard(host_port: &HostPort) -> Result<SocketAddr> {
 
 /// Parses and resolves a listen address from the command line.
 pub fn parse_listen_address(text: &str) -> Result<SocketAddr> {
-    listen_address(&text.parse()?)
+    resolve_listen_address(&text.parse()?)
 }
 
 /// Parses an IP address, or resolves a host name of this machine. `text` has no port.
-pub fn parse_ip(text: &str) -> Result<IpAddr> {
+pub fn parse_or_resolve_ip(text: &str) -> Result<IpAddr> {
     let text = text.trim();
     match text.trim_start_matches('[').trim_end_matches(']').parse() {
         Ok(address) => Ok(address),
-        Err(_) if is_host_name(text) => resolve_local(text),
+        Err(_) if is_host_name(text) => resolve_to_local_ip(text),
         Err(_) => anyhow::bail!("{text:?} is neither an IP address nor a host name"),
     }
 }
 
-fn resolve_local(name: &str) -> Result<IpAddr> {
-    first_bindable_address(name, reachable_addresses(name, resolve(name)?)?)
+fn resolve_to_local_ip(name: &str) -> Result<IpAddr> {
+    first_bindable_address(name, reachable_addresses(name, lookup_host(name)?)?)
 }
 
-fn resolve(name: &str) -> Result<Vec<IpAddr>> {
+fn lookup_host(name: &str) -> Result<Vec<IpAddr>> {
     let addresses = (name, 0)
         .to_socket_addrs()
         .with_context(|| format!("failed to resolve the host name {name:?}"))?;
@@ -89,8 +92,11 @@ mod tests {
             parse_listen_address("[::1]:9000").unwrap().to_string(),
             "[::1]:9000"
         );
-        assert_eq!(parse_ip("localhost").unwrap().to_string(), "127.0.0.1");
-        assert_eq!(parse_ip("[::1]").unwrap().to_string(), "::1");
+        assert_eq!(
+            parse_or_resolve_ip("localhost").unwrap().to_string(),
+            "127.0.0.1"
+        );
+        assert_eq!(parse_or_resolve_ip("[::1]").unwrap().to_string(), "::1");
         for invalid_text in ["9000", "localhost", "10.0.0:9000"] {
             assert!(
                 parse_listen_address(invalid_text)
@@ -101,7 +107,7 @@ mod tests {
             );
         }
         assert!(
-            parse_ip("10.0.0.300")
+            parse_or_resolve_ip("10.0.0.300")
                 .unwrap_err()
                 .to_string()
                 .contains("neither")

@@ -30,7 +30,9 @@ pub(crate) async fn serve(
     render_page: impl AsyncFn() -> HttpResponse,
 ) {
     let render_page = &render_page;
-    let connections = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
+    let connections = stream::unfold((), |()| async {
+        Some((accept_with_retry(listener).await, ()))
+    });
     connections
         .for_each_concurrent(CONNECTIONS_MAX, |stream| {
             serve_connection(stream, path, not_found_text, render_page)
@@ -44,7 +46,7 @@ pub(crate) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> HttpR
     response
 }
 
-async fn accept(listener: &TcpListener) -> TcpStream {
+async fn accept_with_retry(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return stream,

@@ -9,36 +9,36 @@ use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_rdma::Fabric;
 
 pub async fn start_internal_gateway(section: &ClusterSection, fabric: Fabric) -> Result<Gateway> {
-    Ok(Gateway::start(gateway_config(section, fabric)?).await?)
+    Ok(Gateway::start(default_gateway_config(section, fabric)?).await?)
 }
 
-fn gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
+fn default_gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
         fabric,
         pool_bytes: 64 << 20,
         ..GatewayConfig::new(
             section.cluster_id()?,
-            section.cluster_key()?,
+            section.read_cluster_key()?,
             section.metadata.clone(),
         )
     })
 }
 
 /// Like `with_gateway`, but builds a default gateway configuration from `section` and `fabric`.
-pub async fn with_internal_gateway<T>(
+pub async fn with_default_gateway<T>(
     section: &ClusterSection,
     fabric: Fabric,
-    work: impl AsyncFnOnce(&Gateway) -> Result<T>,
+    operation: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
-    with_gateway(gateway_config(section, fabric)?, work).await
+    with_gateway(default_gateway_config(section, fabric)?, operation).await
 }
 
-/// Runs `work` with an in-process gateway, and then shuts the gateway down, even after an error or
+/// Runs `operation` with an in-process gateway, and then shuts the gateway down, even after an error or
 /// a signal. Every gateway holds a lease in the metadata service, and an abandoned lease would
 /// delay garbage collection.
 pub async fn with_gateway<T>(
     mut config: GatewayConfig,
-    work: impl AsyncFnOnce(&Gateway) -> Result<T>,
+    operation: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
     config.name.push_str(COMMAND_GATEWAY_SUFFIX);
     // Listen for signals in a separate task, so that a signal is not missed while the gateway
@@ -46,7 +46,7 @@ pub async fn with_gateway<T>(
     let signal_task = tokio::spawn(wait_for_shutdown_signal(false));
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {
-        outcome = work(&gateway) => outcome,
+        outcome = operation(&gateway) => outcome,
         signal = signal_task => signal?.and_then(|()| bail!("interrupted by a signal")),
     };
     gateway.shutdown().await;

@@ -129,8 +129,8 @@ pub fn init(default_level: &str) -> Result<()> {
     let format_layer = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)
-        .map_event_format(|inner| LineFormatter {
-            text_formatter: inner,
+        .map_event_format(|text_formatter| LineFormatter {
+            text_formatter,
             has_priority_prefix,
             is_json: &IS_JSON_FORMAT,
         });
@@ -309,7 +309,7 @@ where
 /// Formats an event as a JSON object, without a trailing newline.
 fn format_json_event(
     level: Level,
-    target: &str,
+    log_target: &str,
     mut fields: Map<String, Value>,
     spans: Vec<Value>,
 ) -> String {
@@ -317,7 +317,7 @@ fn format_json_event(
     // Writing to a `String` cannot fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     let message = fields.remove(MESSAGE_FIELD).unwrap_or_default();
-    let mut event_json = json!({"time": timestamp, "level": level.as_str(), "target": target, MESSAGE_FIELD: message});
+    let mut event_json = json!({"time": timestamp, "level": level.as_str(), "target": log_target, MESSAGE_FIELD: message});
     if !fields.is_empty() {
         event_json["fields"] = fields.into();
     }
@@ -360,9 +360,9 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
     // Add the explicit directives last. A directive for a new crate then overrides the level that
     // the crate inherits from its original crate.
     inherited_filter.extend(explicit_filter.iter());
-    let explicit_filter =
+    let merged_filter =
         inherited_filter.with_default(explicit_filter.default_level().unwrap_or(LevelFilter::OFF));
-    Ok(explicit_filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
+    Ok(merged_filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
 /// Returns the equivalents of `target` in the crates that were split from its crate. For example,
@@ -423,8 +423,8 @@ mod tests {
                 .with_writer(move || SharedBuffer(Arc::clone(&output)))
                 .with_ansi(false)
                 .without_time()
-                .map_event_format(|inner| LineFormatter {
-                    text_formatter: inner,
+                .map_event_format(|text_formatter| LineFormatter {
+                    text_formatter,
                     has_priority_prefix,
                     is_json: &JSON_DISABLED,
                 });
@@ -455,8 +455,8 @@ mod tests {
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(move || SharedBuffer(Arc::clone(&buffer)))
             .with_ansi(false)
-            .map_event_format(|inner| LineFormatter {
-                text_formatter: inner,
+            .map_event_format(|text_formatter| LineFormatter {
+                text_formatter,
                 has_priority_prefix: true,
                 is_json: &JSON_ENABLED,
             });
@@ -465,18 +465,18 @@ mod tests {
             tracing::warn!(target_id = %"t1", left = 7, "late\n\"again\"");
         });
         let text = String::from_utf8(output.lock().unwrap().clone()).unwrap();
-        let line: Value = serde_json::from_str(text.strip_prefix("<4>").unwrap()).unwrap();
+        let event_json: Value = serde_json::from_str(text.strip_prefix("<4>").unwrap()).unwrap();
         assert!(
-            text.lines().count() == 1 && line["time"].as_str().unwrap().ends_with('Z'),
+            text.lines().count() == 1 && event_json["time"].as_str().unwrap().ends_with('Z'),
             "{text}"
         );
         assert_eq!(
-            (&line["level"], &line["message"]),
+            (&event_json["level"], &event_json["message"]),
             (&json!("WARN"), &json!("late\n\"again\""))
         );
-        assert_eq!(line["fields"], json!({"target_id": "t1", "left": 7}));
+        assert_eq!(event_json["fields"], json!({"target_id": "t1", "left": 7}));
         assert_eq!(
-            line["spans"][0],
+            event_json["spans"][0],
             json!({"name": "disk", "fields": "directory=/mnt/1"})
         );
     }
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_are_never_logged() {
+    fn s3s_output_is_never_logged() {
         for directives in ["trace", "s3s=debug", "info,s3s::ops::signature=trace"] {
             assert!(
                 !parse_filter(FILTER_ENV_VAR, directives)

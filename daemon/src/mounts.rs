@@ -20,7 +20,7 @@ const SYSTEMD_UNIT_DIR: &str = "etc/systemd/system";
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mount {
     /// Major and minor number of the file system's device, such as `8:1`.
-    pub device: String,
+    pub device_number: String,
     pub mount_point: PathBuf,
     /// The file system type, such as `ext4`.
     pub fs_type: String,
@@ -29,8 +29,8 @@ pub struct Mount {
 }
 
 /// Parses `/proc/self/mountinfo` (see proc_pid_mountinfo(5)).
-pub fn read_mounts(root: &Path) -> Vec<Mount> {
-    let text = read_text_or_empty(&root.join("proc/self/mountinfo"));
+pub fn read_mounts(system_root: &Path) -> Vec<Mount> {
+    let text = read_text_or_empty(&system_root.join("proc/self/mountinfo"));
     let parse_mount = |line: &str| {
         let (mount_fields, fs_fields) = line.split_once(" - ")?;
         let mount_fields: Vec<&str> = mount_fields.split(' ').collect();
@@ -39,7 +39,7 @@ pub fn read_mounts(root: &Path) -> Vec<Mount> {
         let options = [*mount_fields.get(5)?, fs_fields.nth(1).unwrap_or_default()].join(",");
         let mount_point = unescape_path(mount_fields.get(4)?);
         Some(Mount {
-            device: (*mount_fields.get(2)?).to_owned(),
+            device_number: (*mount_fields.get(2)?).to_owned(),
             mount_point: mount_point.into(),
             fs_type,
             options: options.split(',').map(str::to_owned).collect(),
@@ -75,11 +75,11 @@ pub fn find_mount<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
 /// and the path of the file that declares it. `current_mount` is the file system that contains
 /// `dir` now.
 pub fn find_missing_mount(
-    root: &Path,
+    system_root: &Path,
     dir: &Path,
     current_mount: &Mount,
 ) -> Option<(PathBuf, String)> {
-    let fstab = read_text_or_empty(&root.join("etc/fstab"));
+    let fstab = read_text_or_empty(&system_root.join("etc/fstab"));
     let entries = fstab
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'));
@@ -89,7 +89,7 @@ pub fn find_missing_mount(
             "/etc/fstab".to_owned(),
         ))
     });
-    let unit_mounts = fs::read_dir(root.join(SYSTEMD_UNIT_DIR))
+    let unit_mounts = fs::read_dir(system_root.join(SYSTEMD_UNIT_DIR))
         .into_iter()
         .flatten()
         .flatten()
@@ -116,7 +116,7 @@ pub fn find_missing_mount(
         .filter(|(mount_point, _)| mount_point.starts_with('/'));
     let mut declared_mounts = absolute_mounts.map(|(mount_point, declaring_file)| {
         (
-            resolve_symlinks(root, Path::new(&mount_point)),
+            resolve_symlinks(system_root, Path::new(&mount_point)),
             declaring_file,
         )
     });
@@ -150,7 +150,7 @@ pub fn is_mount_point(dir: &Path) -> bool {
 
 /// A directory, which need not exist, and the file system that it is on.
 struct DirLocation<'a> {
-    root: &'a Path,
+    system_root: &'a Path,
     /// An absolute path without symbolic links.
     dir: PathBuf,
     mount: Mount,
@@ -158,12 +158,16 @@ struct DirLocation<'a> {
 
 impl<'a> DirLocation<'a> {
     /// Returns `None` if the mounts cannot be listed, for example without `/proc`.
-    fn new(root: &'a Path, dir: &Path) -> Option<Self> {
+    fn new(system_root: &'a Path, dir: &Path) -> Option<Self> {
         // Resolve the path before listing the mounts: accessing the path triggers automounts, which
         // the list must include.
-        let dir = resolve_symlinks(root, &std::path::absolute(dir).ok()?);
-        let mount = find_mount(&read_mounts(root), &dir)?.clone();
-        Some(Self { root, dir, mount })
+        let dir = resolve_symlinks(system_root, &std::path::absolute(dir).ok()?);
+        let mount = find_mount(&read_mounts(system_root), &dir)?.clone();
+        Some(Self {
+            system_root,
+            dir,
+            mount,
+        })
     }
 
     fn is_on_root_fs(&self) -> bool {
@@ -172,7 +176,7 @@ impl<'a> DirLocation<'a> {
 
     fn check_declared_mounts(&self) -> Result<()> {
         let Some((mount_point, declaring_file)) =
-            find_missing_mount(self.root, &self.dir, &self.mount)
+            find_missing_mount(self.system_root, &self.dir, &self.mount)
         else {
             return Ok(());
         };
@@ -186,7 +190,7 @@ impl<'a> DirLocation<'a> {
 
     fn check_disk_mounted(&self) -> Result<()> {
         self.check_declared_mounts()?;
-        if self.is_on_root_fs() && self.looks_like_mount_point() {
+        if self.is_on_root_fs() && self.looks_unmounted() {
             bail!(
                 "the disk for {0} is not mounted: the directory would be on the root file system. \
                  Mount the disk. To use the root file system instead, create the \
@@ -205,7 +209,7 @@ impl<'a> DirLocation<'a> {
     ///
     /// Exception: `dir` itself may exist and be empty if it is two or more levels below `/mnt` or
     /// `/media`. The operator is then assumed to have created it on purpose.
-    fn looks_like_mount_point(&self) -> bool {
+    fn looks_unmounted(&self) -> bool {
         let Some(relative_path) = MOUNT_POINT_PARENTS
             .iter()
             .find_map(|parent| self.dir.strip_prefix(parent).ok())
@@ -215,25 +219,27 @@ impl<'a> DirLocation<'a> {
         let depth = relative_path.components().count();
         let mut ancestors_below_mount_parent = self.dir.ancestors().take(depth).enumerate();
         match ancestors_below_mount_parent
-            .find(|(_, path)| path_under_root(self.root, path).exists())
+            .find(|(_, path)| path_under_system_root(self.system_root, path).exists())
         {
             None => depth > 0,
             Some((0, _)) if depth > 1 => false,
-            Some((_, path)) => fs::read_dir(path_under_root(self.root, path))
+            Some((_, path)) => fs::read_dir(path_under_system_root(self.system_root, path))
                 .is_ok_and(|mut entries| entries.next().is_none()),
         }
     }
 }
 
-fn path_under_root(root: &Path, path: &Path) -> PathBuf {
-    root.join(path.strip_prefix("/").unwrap_or(path))
+fn path_under_system_root(system_root: &Path, path: &Path) -> PathBuf {
+    system_root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// Resolves the symlinks in the existing part of an absolute path.
-fn resolve_symlinks(root: &Path, path: &Path) -> PathBuf {
+fn resolve_symlinks(system_root: &Path, path: &Path) -> PathBuf {
     let resolved_path = path.ancestors().find_map(|ancestor| {
-        let real_path = path_under_root(root, ancestor).canonicalize().ok()?;
-        let real_path = Path::new("/").join(real_path.strip_prefix(root).ok()?);
+        let real_path = path_under_system_root(system_root, ancestor)
+            .canonicalize()
+            .ok()?;
+        let real_path = Path::new("/").join(real_path.strip_prefix(system_root).ok()?);
         Some(
             real_path
                 .components()
@@ -252,13 +258,13 @@ fn read_text_or_empty(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    const MOUNTINFO: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n30 28 8:1 / /mnt/disk\\0401 rw,noatime \
+    const SAMPLE_MOUNTINFO: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n30 28 8:1 / /mnt/disk\\0401 rw,noatime \
          shared:1 - xfs /dev/sda1 rw,nobarrier\n31 28 8:17 / /srv rw - xfs /dev/sdb1 rw\n";
-    const FSTAB: &str = "# LABEL=old /data/old ext4\nLABEL=root / ext4\nLABEL=swap none swap\nLABEL=srv /srv \
+    const SAMPLE_FSTAB: &str = "# LABEL=old /data/old ext4\nLABEL=root / ext4\nLABEL=swap none swap\nLABEL=srv /srv \
          xfs\nLABEL=one /mnt/disk\\0401 xfs\nLABEL=two /srv/disk-2/ ext4 nofail 0 2\n";
 
-    fn mock_host_root() -> tempfile::TempDir {
-        let root = tempfile::tempdir().unwrap();
+    fn mock_system_root() -> tempfile::TempDir {
+        let system_root = tempfile::tempdir().unwrap();
         for dir in [
             "proc/self",
             SYSTEMD_UNIT_DIR,
@@ -268,24 +274,29 @@ mod tests {
             "mnt/trial/tenfour",
             "srv/disk-2",
         ] {
-            fs::create_dir_all(root.path().join(dir)).unwrap();
+            fs::create_dir_all(system_root.path().join(dir)).unwrap();
         }
         let unit_file_text = "[Mount]\nWhat=/dev/sdc1\nWhere=/data/ssd\n";
         for (file, text) in [
-            ("proc/self/mountinfo", MOUNTINFO),
-            ("etc/fstab", FSTAB),
+            ("proc/self/mountinfo", SAMPLE_MOUNTINFO),
+            ("etc/fstab", SAMPLE_FSTAB),
             ("etc/systemd/system/data-ssd.mount", unit_file_text),
         ] {
-            fs::write(root.path().join(file), text).unwrap();
+            fs::write(system_root.path().join(file), text).unwrap();
         }
-        std::os::unix::fs::symlink("srv/disk-2", root.path().join("link")).unwrap();
-        root
+        std::os::unix::fs::symlink("srv/disk-2", system_root.path().join("link")).unwrap();
+        system_root
     }
 
     #[test]
     fn directory_belongs_to_deepest_enclosing_mount() {
-        let mounts = read_mounts(mock_host_root().path());
-        let device_of = |dir: &str| find_mount(&mounts, Path::new(dir)).unwrap().device.as_str();
+        let mounts = read_mounts(mock_system_root().path());
+        let device_of = |dir: &str| {
+            find_mount(&mounts, Path::new(dir))
+                .unwrap()
+                .device_number
+                .as_str()
+        };
         assert_eq!(
             (
                 device_of("/mnt/disk 1/tenfour"),
@@ -298,10 +309,10 @@ mod tests {
 
     #[test]
     fn unmounted_mount_points_are_rejected() {
-        let host_root = mock_host_root();
-        let root = host_root.path().canonicalize().unwrap();
+        let temp_dir = mock_system_root();
+        let system_root = temp_dir.path().canonicalize().unwrap();
         let is_accepted = |dir: &str| {
-            DirLocation::new(&root, Path::new(dir))
+            DirLocation::new(&system_root, Path::new(dir))
                 .unwrap()
                 .check_disk_mounted()
                 .is_ok()

@@ -3,13 +3,13 @@
 use tenfour_access::directory::escape_unprintable;
 
 /// Prints a table to standard output.
-pub fn print(header: &[&str], rows: &[Vec<String>]) {
-    println!("{}", render(header, rows));
+pub fn print(column_titles: &[&str], rows: &[Vec<String>]) {
+    println!("{}", render(column_titles, rows));
 }
 
 /// Formats an aligned table. Numeric columns are right-aligned, but the first column is always
 /// left-aligned. Control characters are escaped.
-pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
+pub fn render(column_titles: &[&str], rows: &[Vec<String>]) -> String {
     let escape_row = |row: &Vec<String>| {
         row.iter()
             .map(|cell| escape_unprintable(cell).into_owned())
@@ -22,11 +22,15 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
             .filter_map(|row| row.get(column_index))
             .map(|cell| cell.chars().count());
         cell_widths
-            .chain(header.get(column_index).map(|title| title.chars().count()))
+            .chain(
+                column_titles
+                    .get(column_index)
+                    .map(|title| title.chars().count()),
+            )
             .max()
             .unwrap_or(0)
     };
-    let widths: Vec<usize> = (0..header.len()).map(column_width).collect();
+    let widths: Vec<usize> = (0..column_titles.len()).map(column_width).collect();
     let is_numeric_column = |column_index: usize| {
         column_index > 0
             && rows
@@ -34,7 +38,7 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
                 .filter_map(|row| row.get(column_index))
                 .all(|cell| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-'))
     };
-    let right_align_flags: Vec<bool> = (0..header.len()).map(is_numeric_column).collect();
+    let right_align_flags: Vec<bool> = (0..column_titles.len()).map(is_numeric_column).collect();
     let format_row = |cells: &[String]| {
         let padded_cells = cells.iter().zip(&widths).zip(&right_align_flags).map(
             |((cell, width), align_right)| {
@@ -51,7 +55,10 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
             padded_cells.collect::<Vec<_>>().join("   ").trim_end()
         )
     };
-    let titles: Vec<String> = header.iter().map(|title| (*title).to_owned()).collect();
+    let titles: Vec<String> = column_titles
+        .iter()
+        .map(|title| (*title).to_owned())
+        .collect();
     let lines = [&titles]
         .into_iter()
         .chain(&rows)

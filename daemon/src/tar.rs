@@ -10,7 +10,7 @@ const NAME_BYTES_MAX: usize = 100;
 
 /// Builds the header of a regular file with mode 0600, owned by root. `mtime` is in seconds since
 /// the Unix epoch.
-pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
+pub fn build_header(name: &str, size_bytes: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     if name.len() > NAME_BYTES_MAX {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
@@ -24,7 +24,7 @@ pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTE
     write_field(100, b"0000600\0");
     write_field(108, b"0000000\0");
     write_field(116, b"0000000\0");
-    write_field(124, format!("{size:011o}\0").as_bytes());
+    write_field(124, format!("{size_bytes:011o}\0").as_bytes());
     write_field(136, format!("{mtime:011o}\0").as_bytes());
     // As ustar requires, the checksum is computed with the checksum field filled with spaces.
     write_field(148, b"        ");

@@ -7,7 +7,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_report::stripes::fetch_page;
+use tenfour_report::stripes::fetch_stripe_page;
 use tenfour_types::{ShardIndex, StripeRow};
 
 /// Number of stripes fetched and verified per batch. The metadata service stores one row per
@@ -17,7 +17,7 @@ const STRIPES_PER_BATCH: u32 = 1024;
 /// Summary of the stripes' widths. A stripe's width is its number of intact shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WidthSummary {
-    pub stripes: usize,
+    pub stripe_count: usize,
     /// Number of stripes whose shards are all durable and intact.
     pub full_width_stripe_count: usize,
     /// Highest number of missing or damaged shards in any stripe. A stripe that has lost more than
@@ -26,11 +26,14 @@ pub struct WidthSummary {
 }
 
 impl WidthSummary {
-    fn add_stripe(&mut self, row: &StripeRow, intact_count: usize) {
-        let missing_count = row.shape().total_shards().saturating_sub(intact_count);
-        self.stripes += 1;
-        self.full_width_stripe_count += usize::from(missing_count == 0);
-        self.max_missing_shards = self.max_missing_shards.max(missing_count);
+    fn add_stripe(&mut self, row: &StripeRow, intact_shard_count: usize) {
+        let missing_shard_count = row
+            .shape()
+            .total_shard_count()
+            .saturating_sub(intact_shard_count);
+        self.stripe_count += 1;
+        self.full_width_stripe_count += usize::from(missing_shard_count == 0);
+        self.max_missing_shards = self.max_missing_shards.max(missing_shard_count);
     }
 }
 
@@ -44,7 +47,7 @@ pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
             limit: STRIPES_PER_BATCH,
         };
         while let Some(rows) =
-            fetch_page(gateway.metadata(), group_id, page_query(last_stripe_id)).await?
+            fetch_stripe_page(gateway.metadata(), group_id, page_query(last_stripe_id)).await?
         {
             last_stripe_id = rows.last().map(|row| row.id);
             verify_rows(gateway, &rows, &mut summary).await?;
@@ -72,7 +75,7 @@ async fn verify_rows(
         let (fully_intact_rows, degraded_rows): (Vec<_>, Vec<_>) = rows
             .into_iter()
             .zip(intact_counts)
-            .partition(|(row, intact_count)| *intact_count == row.shape().total_shards());
+            .partition(|(row, intact_count)| *intact_count == row.shape().total_shard_count());
         // A shard that seems to be missing may have been moved, or deleted with its object, after
         // the stripe's row was read. So reread the rows of degraded stripes. If a stripe now has
         // more shards on running nodes than were found intact, verify it once more.
@@ -111,11 +114,11 @@ fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
 /// unchanged.
 async fn refresh_rows(
     metadata: &Metadata,
-    rows: Vec<(StripeRow, usize)>,
+    rows_with_intact_counts: Vec<(StripeRow, usize)>,
 ) -> Result<Vec<(StripeRow, usize)>> {
     let mut refreshed_rows = Vec::new();
-    for group_rows in
-        rows.chunk_by(|(previous, _), (next, _)| previous.id.meta_group == next.id.meta_group)
+    for group_rows in rows_with_intact_counts
+        .chunk_by(|(previous, _), (next, _)| previous.id.meta_group == next.id.meta_group)
     {
         for batch in group_rows.chunks(STRIPE_STATES_MAX) {
             let stripe_ids: Vec<_> = batch.iter().map(|(row, _)| row.id).collect();
@@ -139,12 +142,12 @@ async fn refresh_rows(
             for ((row, intact_count), state) in batch.iter().zip(states) {
                 match state {
                     StripeState::Referenced {
-                        placement_group: meta_group_id,
+                        placement_group: placement_group_id,
                         overrides,
                     } => {
                         refreshed_rows.push((
                             StripeRow {
-                                group: meta_group_id,
+                                group: placement_group_id,
                                 overrides,
                                 ..row.clone()
                             },

@@ -5,9 +5,9 @@ use tenfour_daemon::mounts::Mount;
 
 /// Returns the disk and partition on which `mount` is stored, or `None` if the mount is not on a
 /// single block device.
-pub fn find_backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
-    let partition_dir = root
-        .path(format!("sys/dev/block/{}", mount.device))
+pub fn find_backing_disk(host_root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
+    let partition_dir = host_root
+        .path(format!("sys/dev/block/{}", mount.device_number))
         .canonicalize()
         .ok()?;
     let disk_dir = if partition_dir.join("partition").exists() {
@@ -19,7 +19,7 @@ pub fn find_backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> 
     Some(BlockDevice {
         name,
         partition_sysfs_dir: HostRoot::new(partition_dir),
-        device: HostRoot::new(disk_dir),
+        disk_sysfs_dir: HostRoot::new(disk_dir),
     })
 }
 
@@ -31,5 +31,5 @@ pub struct BlockDevice {
     /// disk.
     pub partition_sysfs_dir: HostRoot,
     /// The sysfs directory of the whole disk.
-    pub device: HostRoot,
+    pub disk_sysfs_dir: HostRoot,
 }

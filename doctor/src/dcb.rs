@@ -135,9 +135,9 @@ fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
 
 /// Parses `struct dcb_app` entries. Each has a selector, a priority and a `protocol` field. Keeps
 /// only the entries with the DSCP selector, in which `protocol` holds the DSCP value.
-fn parse_app_table(table: &[u8], classes: &mut TrafficClasses) {
-    for (_, entry) in
-        parse_attributes(table).filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE_APP)
+fn parse_app_table(app_table: &[u8], classes: &mut TrafficClasses) {
+    for (_, entry) in parse_attributes(app_table)
+        .filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE_APP)
     {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) =
             (entry, read_u16_at(entry, 2))

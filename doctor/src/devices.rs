@@ -3,14 +3,14 @@
 use super::root::HostRoot;
 pub use tenfour_rdma::{PortKind as Kind, RdmaPort};
 
-pub fn list_rdma_ports(root: &HostRoot) -> Vec<RdmaPort> {
-    tenfour_rdma::list_ports(&root.path(""))
+pub fn list_rdma_ports(host_root: &HostRoot) -> Vec<RdmaPort> {
+    tenfour_rdma::list_ports(&host_root.path(""))
 }
 
 /// The sysfs files of a correctly configured RDMA NIC with the address 10.0.0.4. Tests override
 /// individual files to inject faults.
 #[cfg(test)]
-pub const HEALTHY_CARD_FILES: &[(&str, &str)] = &[
+pub const HEALTHY_NIC_FILES: &[(&str, &str)] = &[
     ("sys/class/infiniband_verbs/abi_version", "6"),
     ("sys/class/misc/rdma_cm/abi_version", "4"),
     ("sys/class/infiniband/mlx5_0/node_type", "1: CA"),
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn port_is_read_from_sysfs() {
-        let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
+        let (_dir, root) = fake_host(HEALTHY_NIC_FILES);
         let [port] = &list_rdma_ports(&root)[..] else {
             panic!("expected exactly one port")
         };

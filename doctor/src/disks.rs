@@ -23,8 +23,8 @@ const METADATA_FREE_BYTES_MIN: u64 = 1 << 30;
 const NON_LOCAL_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
 /// Runs all disk checks.
-pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
-    let mounts = read_mounts(&root.path("/"));
+pub fn check(host_root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
+    let mounts = read_mounts(&host_root.path("/"));
     let mut findings = Vec::new();
     // The node's directories by mount point, to detect those that share a file system.
     let mut dirs_by_mount: BTreeMap<&Path, Vec<String>> = BTreeMap::new();
@@ -39,7 +39,7 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
                 ));
                 continue;
             };
-            if let Some(finding) = check_disk_is_mounted(root, disk, mount) {
+            if let Some(finding) = check_disk_is_mounted(host_root, disk, mount) {
                 findings.push(finding);
                 continue;
             }
@@ -49,13 +49,13 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
                     .or_default()
                     .push(dir_path);
             }
-            findings.extend(check_dir_ownership_and_space(root, role, disk, mount));
+            findings.extend(check_dir_ownership_and_space(host_root, role, disk, mount));
             if !checked_mounts.contains(&mount) {
-                findings.extend(check_file_system(root, mount));
+                findings.extend(check_file_system(host_root, mount));
                 checked_mounts.push(mount);
             }
             if role.name == "meta" {
-                findings.extend(warn_if_rotational(root, mount));
+                findings.extend(warn_if_rotational(host_root, mount));
             }
         }
     }
@@ -74,10 +74,10 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
 /// Returns a fatal finding if the disk is not mounted, because its directory would then end up on
 /// the system disk. A new disk also counts as unmounted if its configured capacity exceeds the file
 /// system's size. A node makes the same checks at startup.
-fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
+fn check_disk_is_mounted(host_root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let dir_path = disk.dir.display();
     if let Some((mount_point, declaring_file)) =
-        find_missing_mount(&root.path("/"), &disk.dir, mount)
+        find_missing_mount(&host_root.path("/"), &disk.dir, mount)
     {
         let text = format!(
             "the disk for {dir_path} is not mounted at {}, the mount point listed in \
@@ -91,11 +91,11 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
     let filesystem_bytes = disk
         .dir
         .ancestors()
-        .find_map(|ancestor| filesystem_size_bytes(&root.path(ancestor)).ok())?;
+        .find_map(|ancestor| filesystem_size_bytes(&host_root.path(ancestor)).ok())?;
     let oversized_capacity_bytes = disk
         .capacity_bytes
         .filter(|capacity| filesystem_bytes > 0 && capacity / 8 * 7 > filesystem_bytes)?;
-    if !root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME)) {
+    if !host_root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME)) {
         return None;
     }
     let text = format!(
@@ -111,12 +111,12 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
 }
 
 fn check_dir_ownership_and_space(
-    root: &HostRoot,
+    host_root: &HostRoot,
     role: &Role,
     disk: &Disk,
     mount: &Mount,
 ) -> Vec<Finding> {
-    let (dir_path, path_under_root) = (disk.dir.display(), root.path(&disk.dir));
+    let (dir_path, path_under_host_root) = (disk.dir.display(), host_root.path(&disk.dir));
     let mut findings = Vec::new();
     if mount.mount_point.parent().is_none() && role.name == "node" {
         let text = format!(
@@ -124,7 +124,7 @@ fn check_dir_ownership_and_space(
         );
         findings.push(Finding::warning(TOPIC, text));
     }
-    let tenfour_uid = root.read_text("etc/passwd").and_then(|passwd| {
+    let tenfour_uid = host_root.read_text("etc/passwd").and_then(|passwd| {
         passwd.lines().find_map(|line| {
             line.strip_prefix("tenfour:")?
                 .split(':')
@@ -133,13 +133,13 @@ fn check_dir_ownership_and_space(
                 .ok()
         })
     });
-    match path_under_root.metadata() {
+    match path_under_host_root.metadata() {
         // Ownership is checked only if the user `tenfour` exists. Otherwise the processes must be
         // running as some other user.
         Err(error)
             if error.kind() == ErrorKind::NotFound
                 && tenfour_uid.is_some()
-                && root
+                && host_root
                     .path(parent_or_self(&disk.dir))
                     .metadata()
                     .is_ok_and(|parent_metadata| Some(parent_metadata.uid()) != tenfour_uid) =>
@@ -163,11 +163,11 @@ fn check_dir_ownership_and_space(
     let Some(available_bytes) = disk
         .dir
         .ancestors()
-        .find_map(|ancestor| free_bytes(&root.path(ancestor)).ok())
+        .find_map(|ancestor| free_bytes(&host_root.path(ancestor)).ok())
     else {
         return findings;
     };
-    let has_no_superblock = root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME));
+    let has_no_superblock = host_root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME));
     findings.push(match disk.capacity_bytes {
         Some(capacity) if has_no_superblock && capacity / 8 * 7 > available_bytes => {
             let text = format!(
@@ -204,7 +204,7 @@ fn parent_or_self(dir: &Path) -> &Path {
 }
 
 /// Checks a file system and its underlying disk.
-fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
+fn check_file_system(host_root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     let (mount_point, mut findings) = (mount.mount_point.display(), Vec::new());
     let has_option = |option: &str| {
         mount
@@ -248,7 +248,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {mount_point}")),
         );
     }
-    let Some(disk) = find_backing_disk(root, mount) else {
+    let Some(block_device) = find_backing_disk(host_root, mount) else {
         findings.push(Finding::unchecked(
             TOPIC,
             format!(
@@ -258,16 +258,21 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         ));
         return findings;
     };
-    let device_name = &disk.name;
+    let device_name = &block_device.name;
     // `write_cache` is the kernel's view of the disk's cache. If it says "write through", the
     // kernel sends no flushes (Documentation/ABI/stable/sysfs-block).
-    let kernel_cache_mode = disk
-        .device
+    let kernel_cache_mode = block_device
+        .disk_sysfs_dir
         .read_text("queue/write_cache")
         .unwrap_or_default();
-    let scsi_address = disk.device.list_dir("device/scsi_disk").into_iter().next();
+    let scsi_address = block_device
+        .disk_sysfs_dir
+        .list_dir("device/scsi_disk")
+        .into_iter()
+        .next();
     let device_cache_mode = scsi_address.and_then(|address| {
-        disk.device
+        block_device
+            .disk_sysfs_dir
             .read_text(format!("device/scsi_disk/{address}/cache_type"))
     });
     if kernel_cache_mode == "write through"
@@ -296,8 +301,8 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             format!("acknowledged writes to {device_name} are durable: {durability_reason}"),
         ));
     }
-    let sector_bytes = disk
-        .device
+    let sector_bytes = block_device
+        .disk_sysfs_dir
         .read_number("queue/logical_block_size")
         .unwrap_or(512);
     if sector_bytes > BLOCK_BYTES as u64 {
@@ -309,7 +314,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
             Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{device_name}")),
         );
     }
-    if disk
+    if block_device
         .partition_sysfs_dir
         .read_number("alignment_offset")
         .is_some_and(|offset| offset > 0)
@@ -323,15 +328,19 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     findings
 }
 
-fn warn_if_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
-    let disk = find_backing_disk(root, mount)?;
+fn warn_if_rotational(host_root: &HostRoot, mount: &Mount) -> Option<Finding> {
+    let block_device = find_backing_disk(host_root, mount)?;
     let text = format!(
         "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), \
          and every PUT waits for a metadata flush on it: move the metadata to an SSD for lower \
          latency",
-        disk.name
+        block_device.name
     );
-    (disk.device.read_number("queue/rotational")? == 1).then(|| Finding::warning(TOPIC, text))
+    (block_device
+        .disk_sysfs_dir
+        .read_number("queue/rotational")?
+        == 1)
+        .then(|| Finding::warning(TOPIC, text))
 }
 
 #[cfg(test)]
@@ -341,7 +350,7 @@ mod tests {
     use crate::root::fake_host;
     use std::os::unix::fs::symlink;
 
-    const MOUNTS: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n\
+    const SAMPLE_MOUNTINFO: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n\
         30 28 8:1 / /mnt/disk-1 rw,noatime - ext4 /dev/sda1 rw\n\
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
@@ -354,16 +363,20 @@ mod tests {
         capacity_bytes: u64,
     ) -> Vec<Finding> {
         let disk_files = [
-            ("proc/self/mountinfo", MOUNTS),
+            ("proc/self/mountinfo", SAMPLE_MOUNTINFO),
             ("sys/devices/sda/queue/write_cache", "write back"),
             ("sys/devices/sda/queue/logical_block_size", "512"),
             ("sys/devices/sda/sda1/partition", "1"),
             ("sys/devices/vda/queue/write_cache", "write back"),
         ];
-        let (_dir, root) = fake_host(&[&disk_files[..], extra_files].concat());
-        std::fs::create_dir_all(root.path("sys/dev/block")).unwrap();
-        symlink("../../devices/sda/sda1", root.path("sys/dev/block/8:1")).unwrap();
-        symlink("../../devices/vda", root.path("sys/dev/block/254:0")).unwrap();
+        let (_dir, host_root) = fake_host(&[&disk_files[..], extra_files].concat());
+        std::fs::create_dir_all(host_root.path("sys/dev/block")).unwrap();
+        symlink(
+            "../../devices/sda/sda1",
+            host_root.path("sys/dev/block/8:1"),
+        )
+        .unwrap();
+        symlink("../../devices/vda", host_root.path("sys/dev/block/254:0")).unwrap();
         let make_disks = |node_dirs: &[&str], capacity_bytes| {
             node_dirs
                 .iter()
@@ -384,7 +397,7 @@ mod tests {
             ..Role::default()
         };
         check(
-            &root,
+            &host_root,
             &HostConfig {
                 roles: vec![node_role, meta_role],
                 ..HostConfig::default()
@@ -406,11 +419,11 @@ mod tests {
 
     #[test]
     fn unmounted_disks_are_reported() {
-        let fstab = (
+        let fstab_file = (
             "etc/fstab",
             "LABEL=disk-3 /mnt/disk-3 ext4 noatime,nofail 0 2",
         );
-        let findings = run_checks(&[fstab], &["/mnt/disk-3/tenfour"], 1 << 20);
+        let findings = run_checks(&[fstab_file], &["/mnt/disk-3/tenfour"], 1 << 20);
         let finding = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
         assert_eq!(
             (finding.severity, &*finding.commands[0]),
@@ -434,7 +447,7 @@ mod tests {
 
     #[test]
     fn non_durable_disks_are_reported() {
-        let files = [
+        let extra_files = [
             ("sys/devices/sda/queue/write_cache", "write through"),
             ("sys/devices/sda/queue/rotational", "1"),
             (
@@ -444,7 +457,7 @@ mod tests {
             ("sys/devices/sda/queue/logical_block_size", "16384"),
             ("sys/devices/sda/sda1/alignment_offset", "3584"),
         ];
-        let findings = run_checks(&files, &["/mnt/disk-2/a", "/mnt/disk-2/b"], 1 << 20);
+        let findings = run_checks(&extra_files, &["/mnt/disk-2/a", "/mnt/disk-2/b"], 1 << 20);
         assert_eq!(
             find_by_prefix(&findings, "sda has a write cache").commands,
             ["echo 'write back' > /sys/block/sda/queue/write_cache"]
@@ -479,8 +492,12 @@ mod tests {
             "tenfour:x:{}:998::/:/bin/false",
             temp_dir.path().metadata().unwrap().uid() + 1
         );
-        let files = [("etc/passwd", &*passwd_line), ("mnt/disk-1/tenfour/x", "")];
-        let findings = run_checks(&files, &["/mnt/disk-1/tenfour", "/mnt/disk-1/new"], 1 << 20);
+        let extra_files = [("etc/passwd", &*passwd_line), ("mnt/disk-1/tenfour/x", "")];
+        let findings = run_checks(
+            &extra_files,
+            &["/mnt/disk-1/tenfour", "/mnt/disk-1/new"],
+            1 << 20,
+        );
         assert_eq!(
             find_by_prefix(&findings, "/mnt/disk-1/tenfour is not owned").commands,
             ["chown -R tenfour: /mnt/disk-1/tenfour"]

@@ -74,7 +74,7 @@ pub struct DoctorArguments {
 /// Runs the checks and prints the findings. Fails if any finding is fatal. With `--strict`,
 /// warnings cause a failure too.
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
-    let root = HostRoot::new(&arguments.root);
+    let host_root = HostRoot::new(&arguments.root);
     let config_result = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
     let requires_valid_config =
         arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
@@ -84,15 +84,15 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         }
         config_result => (config_result?, Vec::new()),
     };
-    if let Some(cluster) = &host_config.cluster {
+    if let Some(cluster) = &host_config.cluster_section {
         cluster.apply_to_process();
     }
     if let Some(address) = arguments.serve {
-        return pair::serve(&root, &host_config, address).await;
+        return pair::serve(&host_root, &host_config, address).await;
     }
     findings.extend(match &arguments.peer {
-        Some(peer) => pair::check_network_path(&root, &host_config, peer).await?,
-        None => run_checks(&root, &host_config, dcb::query_traffic_classes),
+        Some(peer) => pair::check_network_path(&host_root, &host_config, peer).await?,
+        None => run_host_checks(&host_root, &host_config, dcb::query_traffic_classes),
     });
     findings.sort_by_key(|finding| finding.severity);
     let text = match () {
@@ -132,14 +132,14 @@ fn config_error_finding(error: &anyhow::Error) -> Finding {
 
 /// Runs all checks of one host. `query_dcb_settings` returns a network interface's Data Center
 /// Bridging (DCB) settings.
-fn run_checks(
-    root: &HostRoot,
+fn run_host_checks(
+    host_root: &HostRoot,
     host_config: &HostConfig,
     query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
     let (rdma_ports, processes) = (
-        devices::list_rdma_ports(root),
-        processes::list_processes(root),
+        devices::list_rdma_ports(host_root),
+        processes::list_processes(host_root),
     );
     let mut all_findings = Vec::new();
     if host_config.roles.is_empty() {
@@ -150,23 +150,27 @@ fn run_checks(
     for error in &host_config.option_errors {
         all_findings.push(Finding::fatal("configuration", error.as_str()));
     }
-    all_findings.extend(link::check_links(root, &rdma_ports, host_config));
+    all_findings.extend(link::check_links(host_root, &rdma_ports, host_config));
     all_findings.extend(lossless::check_lossless_roce(
-        root,
+        host_root,
         &rdma_ports,
         host_config.traffic_class(),
         query_dcb_settings,
     ));
-    all_findings.extend(pci::check_pci(root, &rdma_ports));
+    all_findings.extend(pci::check_pci(host_root, &rdma_ports));
     all_findings.extend(limits::check_limits(
-        root,
+        host_root,
         host_config,
         &processes,
         !rdma_ports.is_empty(),
     ));
-    all_findings.extend(ports::check_listen_ports(root, host_config, &processes));
-    all_findings.extend(disks::check(root, host_config));
-    all_findings.extend(system::check_kernel_and_clock(root, &processes));
+    all_findings.extend(ports::check_listen_ports(
+        host_root,
+        host_config,
+        &processes,
+    ));
+    all_findings.extend(disks::check(host_root, host_config));
+    all_findings.extend(system::check_kernel_and_clock(host_root, &processes));
     // Remove duplicate findings, which arise when two partitions are on the same disk.
     let mut unique_findings: Vec<Finding> = Vec::new();
     for finding in all_findings {
@@ -217,10 +221,10 @@ fn format_text(findings: &[Finding]) -> String {
 
 /// Formats the fixes as a shell script, with the findings as comments.
 fn format_fix_script(findings: &[Finding]) -> String {
-    let problems = findings
+    let problem_findings = findings
         .iter()
         .filter(|finding| finding.severity <= Severity::Warning);
-    let script_sections = problems.map(|finding| {
+    let script_sections = problem_findings.map(|finding| {
         let no_fix_note = if finding.commands.is_empty() {
             " (no command can fix this)"
         } else {
@@ -292,9 +296,10 @@ mod tests {
                  0  0 777 1 0 100\n",
             ),
         ];
-        let (_dir, root) = fake_host(&[devices::HEALTHY_CARD_FILES, &misconfigured_files].concat());
-        let host_config = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
-        let mut findings = run_checks(&root, &host_config, |_| {
+        let (_dir, host_root) =
+            fake_host(&[devices::HEALTHY_NIC_FILES, &misconfigured_files].concat());
+        let host_config = HostConfig::read(Some(&host_root.path("node.toml")), None).unwrap();
+        let mut findings = run_host_checks(&host_root, &host_config, |_| {
             Ok(TrafficClasses {
                 pfc_priorities: Some(0),
                 ..TrafficClasses::default()
@@ -352,8 +357,8 @@ mod tests {
 
     #[test]
     fn invalid_config_is_fatal_and_unreadable_config_is_unchecked() {
-        let (_dir, root) = fake_host(&[("node.toml", "id = ")]);
-        let parse_error = HostConfig::read(Some(&root.path("node.toml")), None)
+        let (_dir, host_root) = fake_host(&[("node.toml", "id = ")]);
+        let parse_error = HostConfig::read(Some(&host_root.path("node.toml")), None)
             .err()
             .unwrap();
         assert_eq!(config_error_finding(&parse_error).severity, Severity::Fatal);
@@ -369,8 +374,8 @@ mod tests {
     /// An empty root directory simulates a host on which nothing can be read.
     #[test]
     fn checks_that_cannot_run_are_reported() {
-        let (_dir, root) = fake_host(&[]);
-        let findings = run_checks(&root, &HostConfig::default(), |_| {
+        let (_dir, host_root) = fake_host(&[]);
+        let findings = run_host_checks(&host_root, &HostConfig::default(), |_| {
             Err(io::ErrorKind::NotFound.into())
         });
         assert!(
@@ -385,7 +390,7 @@ mod tests {
     /// This test must pass on any machine, so it asserts only that the kernel version is reported.
     #[test]
     fn checks_run_on_this_machine() {
-        let findings = run_checks(
+        let findings = run_host_checks(
             &HostRoot::new("/"),
             &HostConfig::default(),
             dcb::query_traffic_classes,

@@ -43,14 +43,14 @@ enum LimitSource {
 
 /// Runs all limit checks. The memlock limit is checked only if the host has an RDMA device.
 pub fn check_limits(
-    root: &HostRoot,
+    host_root: &HostRoot,
     host_config: &HostConfig,
     processes: &[Process],
     has_rdma_device: bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for role in &host_config.roles {
-        match read_role_limits(root, role, processes) {
+        match read_role_limits(host_root, role, processes) {
             Some(limits) => {
                 findings.extend(
                     check_memlock(role, limits, host_config.needs_rdma).filter(|_| has_rdma_device),
@@ -63,22 +63,26 @@ pub fn check_limits(
             )),
         }
     }
-    findings.extend(check_huge_pages(root, host_config, has_rdma_device));
-    findings.extend(check_memory(root, host_config));
+    findings.extend(check_huge_pages(host_root, host_config, has_rdma_device));
+    findings.extend(check_memory(host_root, host_config));
     findings
 }
 
-fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<ResourceLimits> {
+fn read_role_limits(
+    host_root: &HostRoot,
+    role: &Role,
+    processes: &[Process],
+) -> Option<ResourceLimits> {
     let running_process = processes
         .iter()
         .find(|process| process.role.as_deref() == Some(role.name));
     if let Some(process) = running_process {
         let pid = process.pid.to_string();
         let is_tenfour_unit = process
-            .systemd_service(root)
+            .systemd_service(host_root)
             .is_some_and(|service| service.starts_with("tenfour@"));
         let limits = read_process_limits(
-            root,
+            host_root,
             &pid,
             if is_tenfour_unit {
                 LimitSource::RunningService
@@ -86,7 +90,7 @@ fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Opti
                 LimitSource::Shell
             },
         )?;
-        let memlock_bytes = if has_cap_ipc_lock(root, &pid) {
+        let memlock_bytes = if has_cap_ipc_lock(host_root, &pid) {
             u64::MAX
         } else {
             limits.memlock_bytes
@@ -96,12 +100,16 @@ fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Opti
             ..limits
         });
     }
-    read_unit_file_limits(root, role.name)
-        .or_else(|| read_process_limits(root, "self", LimitSource::Shell))
+    read_unit_file_limits(host_root, role.name)
+        .or_else(|| read_process_limits(host_root, "self", LimitSource::Shell))
 }
 
-fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Option<ResourceLimits> {
-    let text = root.read_text(format!("proc/{pid}/limits"))?;
+fn read_process_limits(
+    host_root: &HostRoot,
+    pid_or_self: &str,
+    source: LimitSource,
+) -> Option<ResourceLimits> {
+    let text = host_root.read_text(format!("proc/{pid_or_self}/limits"))?;
     // The columns after the name are soft limit, hard limit and unit.
     let read_limit = |name: &str, column_index: usize| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -116,32 +124,33 @@ fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Optio
     })
 }
 
-fn has_cap_ipc_lock(root: &HostRoot, pid: &str) -> bool {
-    let status = root
+fn has_cap_ipc_lock(host_root: &HostRoot, pid: &str) -> bool {
+    let status = host_root
         .read_text(format!("proc/{pid}/status"))
         .unwrap_or_default();
     let capability_hex = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let capability_hex =
+    let capability_mask =
         capability_hex.and_then(|hex_mask| u64::from_str_radix(hex_mask.trim(), 16).ok());
-    capability_hex.is_some_and(|capability_hex| capability_hex >> CAP_IPC_LOCK & 1 == 1)
+    capability_mask.is_some_and(|capability_mask| capability_mask >> CAP_IPC_LOCK & 1 == 1)
 }
 
 /// Reads the limits from the systemd unit and its drop-in files.
-fn read_unit_file_limits(root: &HostRoot, role_name: &str) -> Option<ResourceLimits> {
+fn read_unit_file_limits(host_root: &HostRoot, role_name: &str) -> Option<ResourceLimits> {
     let unit_names = [
         "tenfour@.service".to_owned(),
         format!("tenfour@{role_name}.service"),
     ];
     let unit_text = UNIT_DIRS
         .iter()
-        .find_map(|dir| root.read_text(format!("{dir}/{}", unit_names[0])))?;
+        .find_map(|dir| host_root.read_text(format!("{dir}/{}", unit_names[0])))?;
     let mut unit_and_drop_ins = unit_text;
     for unit_name in &unit_names {
         let drop_in_dir = format!("etc/systemd/system/{unit_name}.d");
-        for file_name in root.list_dir(&drop_in_dir) {
+        for file_name in host_root.list_dir(&drop_in_dir) {
             unit_and_drop_ins = format!(
                 "{unit_and_drop_ins}\n{}",
-                root.read_text(format!("{drop_in_dir}/{file_name}"))
+                host_root
+                    .read_text(format!("{drop_in_dir}/{file_name}"))
                     .unwrap_or_default()
             );
         }
@@ -183,15 +192,15 @@ fn parse_limit(text: &str) -> Option<u64> {
 fn check_memlock(role: &Role, limits: ResourceLimits, needs_rdma: bool) -> Option<Finding> {
     let Role {
         name: role_name,
-        rdma_registered_bytes: registered_bytes,
+        rdma_registered_bytes,
         ..
     } = *role;
     let message_prefix = format!(
         "an RDMA device locks {} of the {role_name}'s memory, and the {role_name}'s memlock limit \
          allows",
-        ByteSize(registered_bytes)
+        ByteSize(rdma_registered_bytes)
     );
-    let finding = if limits.memlock_bytes >= registered_bytes {
+    let finding = if limits.memlock_bytes >= rdma_registered_bytes {
         Finding::ok(TOPIC, format!("{message_prefix} this amount"))
     } else {
         let finding = Finding::fatal(
@@ -205,7 +214,7 @@ fn check_memlock(role: &Role, limits: ResourceLimits, needs_rdma: bool) -> Optio
         };
         with_limit_fix(finding, limits.source, "LimitMEMLOCK", "memlock", role_name)
     };
-    (registered_bytes > 0).then_some(finding)
+    (rdma_registered_bytes > 0).then_some(finding)
 }
 
 fn check_open_file_limit(role: &Role, limits: ResourceLimits) -> Finding {
@@ -271,7 +280,7 @@ fn with_limit_fix(
 }
 
 fn check_huge_pages(
-    root: &HostRoot,
+    host_root: &HostRoot,
     host_config: &HostConfig,
     has_rdma_device: bool,
 ) -> Option<Finding> {
@@ -280,9 +289,9 @@ fn check_huge_pages(
         .iter()
         .map(|role| role.rdma_registered_bytes)
         .sum();
-    let free_huge_page_bytes = root
+    let free_huge_page_bytes = host_root
         .read_meminfo("HugePages_Free")?
-        .saturating_mul(root.read_meminfo("Hugepagesize")?);
+        .saturating_mul(host_root.read_meminfo("Hugepagesize")?);
     if registered_bytes > 0 && free_huge_page_bytes >= registered_bytes {
         let text = format!(
             "{} of huge pages are available for RDMA buffers",
@@ -293,8 +302,8 @@ fn check_huge_pages(
     // RDMA buffers are shared memory that requests transparent huge pages (THP) with `madvise`. It
     // is therefore enough to set `shmem_enabled` to `advise`. See
     // Documentation/admin-guide/mm/transhuge.rst in the kernel.
-    let thp_file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
-    let Some(thp_modes) = root.read_text(thp_file) else {
+    let thp_path = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
+    let Some(thp_modes) = host_root.read_text(thp_path) else {
         return Some(Finding::unchecked(
             TOPIC,
             "this kernel does not report whether shared memory uses huge pages",
@@ -318,17 +327,17 @@ fn check_huge_pages(
         "registered memory does not use huge pages, so {affected_hardware} spend more time on address translation"
     );
     let persist_command =
-        format!("echo 'w /{thp_file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
+        format!("echo 'w /{thp_path} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
     Some(
         Finding::warning(TOPIC, text)
-            .with_fix(format!("echo advise > /{thp_file}"))
+            .with_fix(format!("echo advise > /{thp_path}"))
             .with_fix(persist_command),
     )
 }
 
-fn check_memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
+fn check_memory(host_root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
     let configured_bytes: u64 = host_config.roles.iter().map(|role| role.memory_bytes).sum();
-    let total_bytes = root.read_meminfo("MemTotal")?;
+    let total_bytes = host_root.read_meminfo("MemTotal")?;
     if configured_bytes == 0 {
         return None;
     }
@@ -362,19 +371,22 @@ mod tests {
     use crate::processes::list_processes;
     use crate::root::fake_host;
 
-    const PROC_LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
+    const SAMPLE_PROC_LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
          files            1024                 1024                 files\nMax locked \
          memory         8388608              8388608              bytes\n";
-    const MEMINFO: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
+    const SAMPLE_MEMINFO: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
     const SHMEM_THP_FILE: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
     fn run_checks(extra_files: &[(&str, &str)], memory_bytes: u64) -> Vec<Finding> {
         let all_files = [
-            &[("proc/self/limits", PROC_LIMITS), ("proc/meminfo", MEMINFO)][..],
+            &[
+                ("proc/self/limits", SAMPLE_PROC_LIMITS),
+                ("proc/meminfo", SAMPLE_MEMINFO),
+            ][..],
             extra_files,
         ]
         .concat();
-        let (_dir, root) = fake_host(&all_files);
+        let (_dir, host_root) = fake_host(&all_files);
         let role = Role {
             name: "node",
             memory_bytes,
@@ -387,7 +399,7 @@ mod tests {
             needs_rdma: true,
             ..HostConfig::default()
         };
-        check_limits(&root, &host_config, &list_processes(&root), true)
+        check_limits(&host_root, &host_config, &list_processes(&host_root), true)
     }
 
     #[test]
@@ -402,9 +414,9 @@ mod tests {
         let memlock_finding = find_by_prefix(&findings, "an RDMA device locks");
         assert_eq!(memlock_finding.severity, Severity::Fatal);
         assert!(
-            memlock_finding
-                .text
-                .ends_with("locks 1GiB of the node's memory, and its memlock limit allows 8MiB"),
+            memlock_finding.text.ends_with(
+                "locks 1GiB of the node's memory, and the node's memlock limit allows 8MiB"
+            ),
             "{}",
             memlock_finding.text
         );
@@ -454,7 +466,7 @@ mod tests {
                 "proc/7/cgroup",
                 "0::/system.slice/system-tenfour.slice/tenfour@node.service",
             ),
-            ("proc/7/limits", PROC_LIMITS),
+            ("proc/7/limits", SAMPLE_PROC_LIMITS),
             ("proc/7/status", "CapEff:\t0000000000000000\n"),
         ];
         let findings = run_checks(&[&[unit_file][..], &process_files].concat(), 1 << 30);

@@ -16,9 +16,13 @@ const MTU_RECOMMENDED: u64 = 4200;
 
 /// Runs all link checks. Unless the configuration requires RDMA, fatal findings become warnings,
 /// because the cluster can fall back to TCP.
-pub fn check_links(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
+pub fn check_links(
+    host_root: &HostRoot,
+    ports: &[RdmaPort],
+    host_config: &HostConfig,
+) -> Vec<Finding> {
     if ports.is_empty() {
-        return vec![no_device_finding(root, host_config.needs_rdma)];
+        return vec![no_device_finding(host_root, host_config.needs_rdma)];
     }
     let mut findings = Vec::new();
     if !cfg!(feature = "verbs") {
@@ -31,7 +35,7 @@ pub fn check_links(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig
         ("sys/class/infiniband_verbs/abi_version", "ib_uverbs"),
         ("sys/class/misc/rdma_cm", "rdma_ucm"),
     ] {
-        if !root.exists(sysfs_file) {
+        if !host_root.exists(sysfs_file) {
             let text = format!(
                 "the kernel module {module} is not loaded, so programs cannot find the RDMA devices"
             );
@@ -46,11 +50,11 @@ pub fn check_links(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig
     let has_active_port = ports.iter().any(|port| port.is_active);
     for port in ports {
         if port.is_active {
-            findings.extend(check_active_port(root, port));
+            findings.extend(check_active_port(host_root, port));
         } else {
-            findings.push(check_inactive_port(root, port, has_active_port));
+            findings.push(check_inactive_port(host_root, port, has_active_port));
         }
-        findings.extend(check_pcie_slot(root, port));
+        findings.extend(check_pcie_slot(host_root, port));
     }
     findings.extend(check_listen_addresses(ports, host_config));
     let adjust_severity = |finding: Finding| {
@@ -65,15 +69,16 @@ pub fn check_links(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig
 
 /// Returns the finding for a host without RDMA devices. If an NVIDIA (Mellanox) card is installed,
 /// suggests loading its driver, which some systems do not load automatically.
-fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
+fn no_device_finding(host_root: &HostRoot, needs_rdma: bool) -> Finding {
     let is_nvidia_nic = |pci_address: &String| {
         let read_attribute = |name: &str| {
-            root.read_text(format!("sys/bus/pci/devices/{pci_address}/{name}"))
+            host_root
+                .read_text(format!("sys/bus/pci/devices/{pci_address}/{name}"))
                 .unwrap_or_default()
         };
         read_attribute("vendor") == "0x15b3" && read_attribute("class").starts_with("0x02")
     };
-    if root
+    if host_root
         .list_dir("sys/bus/pci/devices")
         .iter()
         .any(is_nvidia_nic)
@@ -103,8 +108,16 @@ fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
     }
 }
 
-fn check_inactive_port(root: &HostRoot, port: &RdmaPort, host_has_active_port: bool) -> Finding {
-    let read_attribute = |name: &str| root.read_text(port.sysfs_path(name)).unwrap_or_default();
+fn check_inactive_port(
+    host_root: &HostRoot,
+    port: &RdmaPort,
+    host_has_active_port: bool,
+) -> Finding {
+    let read_attribute = |name: &str| {
+        host_root
+            .read_text(port.sysfs_path(name))
+            .unwrap_or_default()
+    };
     let (state, physical_state) = (read_attribute("state"), read_attribute("phys_state"));
     let (reason, fix_command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
@@ -113,7 +126,7 @@ fn check_inactive_port(root: &HostRoot, port: &RdmaPort, host_has_active_port: b
             Some("systemctl enable --now opensm".to_owned()),
         ),
         (_, Some(interface))
-            if !physical_state.contains("LinkUp") && is_admin_down(root, interface) =>
+            if !physical_state.contains("LinkUp") && is_admin_down(host_root, interface) =>
         {
             (
                 "its interface is down",
@@ -142,24 +155,24 @@ fn check_inactive_port(root: &HostRoot, port: &RdmaPort, host_has_active_port: b
 
 /// Whether the interface is administratively down, which means that its lowest flag bit (`IFF_UP`)
 /// is clear.
-fn is_admin_down(root: &HostRoot, interface_name: &str) -> bool {
-    let flags_hex = root.read_text(format!("sys/class/net/{interface_name}/flags"));
-    let flags_hex = flags_hex
-        .and_then(|flags_hex| u32::from_str_radix(flags_hex.trim_start_matches("0x"), 16).ok());
-    flags_hex.is_some_and(|flags_hex| flags_hex & 1 == 0)
+fn is_admin_down(host_root: &HostRoot, interface_name: &str) -> bool {
+    let flags_hex = host_root.read_text(format!("sys/class/net/{interface_name}/flags"));
+    let flags =
+        flags_hex.and_then(|hex| u32::from_str_radix(hex.trim_start_matches("0x"), 16).ok());
+    flags.is_some_and(|flags| flags & 1 == 0)
 }
 
-fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
+fn check_active_port(host_root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
     let port_name = port.name();
-    let rate = root
+    let link_rate = host_root
         .read_text(port.sysfs_path("rate"))
         .unwrap_or_else(|| "an unknown rate".to_owned());
     let mut findings = vec![Finding::ok(
         TOPIC,
-        format!("{port_name} is active at {rate}"),
+        format!("{port_name} is active at {link_rate}"),
     )];
     if port.kind == Kind::Roce {
-        findings.extend(check_gids(root, port));
+        findings.extend(check_gids(host_root, port));
     }
     let Some(interface) = port
         .interface
@@ -168,7 +181,7 @@ fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
     else {
         return findings;
     };
-    match root.read_number(format!("sys/class/net/{interface}/mtu")) {
+    match host_root.read_number(format!("sys/class/net/{interface}/mtu")) {
         Some(mtu) if mtu < MTU_MIN => {
             let text = format!(
                 "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB each: an MTU \
@@ -192,7 +205,7 @@ fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
     findings
 }
 
-fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
+fn check_gids(host_root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
     let (port_name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
     let mut findings = Vec::new();
     let address_texts: Vec<String> = port
@@ -220,30 +233,31 @@ fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
         );
     }
     // If this configfs file exists, it sets the RoCE version of new connections.
-    let mode_file = format!(
+    let roce_mode_path = format!(
         "sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode",
         port.device,
         port.number()
     );
-    if root
-        .read_text(&mode_file)
+    if host_root
+        .read_text(&roce_mode_path)
         .is_some_and(|mode| mode.ends_with("v1"))
     {
         let text =
             format!("connections from {port_name} default to RoCE v1, which is not routable");
-        findings
-            .push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode_file}")));
+        findings.push(
+            Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{roce_mode_path}")),
+        );
     }
     findings
 }
 
-fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+fn check_pcie_slot(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_lane_count = |current_or_max: &str| {
-        root.read_number(port.device_sysfs_path(&format!("{current_or_max}_link_width")))
+        host_root.read_number(port.device_sysfs_path(&format!("{current_or_max}_link_width")))
     };
     let read_link_speed = |current_or_max: &str| {
         let text =
-            root.read_text(port.device_sysfs_path(&format!("{current_or_max}_link_speed")))?;
+            host_root.read_text(port.device_sysfs_path(&format!("{current_or_max}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
     let (current_lane_count, max_lane_count) =
@@ -271,8 +285,8 @@ fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
 /// Checks that nodes and gateways listen on an address of an RDMA device. Otherwise they cannot be
 /// reached over RDMA.
 fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
-    let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(RdmaPort::addresses).collect();
-    if rdma_addresses.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {
+    let rdma_device_ips: Vec<IpAddr> = ports.iter().flat_map(RdmaPort::addresses).collect();
+    if rdma_device_ips.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {
         return Vec::new();
     }
     let mut findings = Vec::new();
@@ -294,7 +308,7 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
             });
         let first_address = listen_addresses.next();
         let is_rdma_address = |(address, _): (IpAddr, bool)| {
-            address.is_unspecified() || rdma_addresses.contains(&address)
+            address.is_unspecified() || rdma_device_ips.contains(&address)
         };
         let Some((address, also_accepts_tcp)) = first_address.filter(|candidate| {
             !is_rdma_address(*candidate) && !listen_addresses.any(is_rdma_address)
@@ -302,7 +316,7 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
             continue;
         };
         let rdma_address_texts: Vec<String> =
-            rdma_addresses.iter().map(ToString::to_string).collect();
+            rdma_device_ips.iter().map(ToString::to_string).collect();
         let rdma_address_list = rdma_address_texts.join(", ");
         let text = format!(
             "the {role_name} listens{purpose_suffix} on {address}, which is not an address of an RDMA \
@@ -323,7 +337,7 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY_CARD_FILES, list_rdma_ports};
+    use crate::devices::{HEALTHY_NIC_FILES, list_rdma_ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::roles::{ListenEndpoint, Role};
     use crate::root::fake_host;
@@ -331,8 +345,8 @@ mod tests {
     const PORT_DIR: &str = "sys/class/infiniband/mlx5_0/ports/1";
 
     fn run_checks(file_overrides: &[(&str, &str)], host_config: &HostConfig) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, file_overrides].concat());
-        check_links(&root, &list_rdma_ports(&root), host_config)
+        let (_dir, host_root) = fake_host(&[HEALTHY_NIC_FILES, file_overrides].concat());
+        check_links(&host_root, &list_rdma_ports(&host_root), host_config)
     }
 
     #[test]
@@ -414,9 +428,9 @@ mod tests {
 
     #[test]
     fn missing_device_is_fatal_only_if_rdma_is_required() {
-        let (_dir, root) = fake_host(&[]);
+        let (_dir, host_root) = fake_host(&[]);
         assert_eq!(
-            check_links(&root, &[], &HostConfig::default())[0].severity,
+            check_links(&host_root, &[], &HostConfig::default())[0].severity,
             Severity::Unchecked
         );
         let rdma_required_config = HostConfig {
@@ -424,15 +438,15 @@ mod tests {
             ..HostConfig::default()
         };
         assert_eq!(
-            check_links(&root, &[], &rdma_required_config)[0].severity,
+            check_links(&host_root, &[], &rdma_required_config)[0].severity,
             Severity::Fatal
         );
         let card_dir = "sys/bus/pci/devices/0000:3b:00.0";
-        let (_dir, root) = fake_host(&[
+        let (_dir, host_root) = fake_host(&[
             (&format!("{card_dir}/vendor"), "0x15b3"),
             (&format!("{card_dir}/class"), "0x020000"),
         ]);
-        let finding = &check_links(&root, &[], &rdma_required_config)[0];
+        let finding = &check_links(&host_root, &[], &rdma_required_config)[0];
         assert_eq!(
             (finding.severity, &*finding.commands[0]),
             (Severity::Fatal, "modprobe mlx5_ib")

@@ -30,23 +30,23 @@ const LOSS_COUNTER_NAMES: [&str; 5] = [
 /// six bits are the DSCP. `query_dcb_settings` returns an interface's Data Center Bridging (DCB)
 /// settings.
 pub fn check_lossless_roce(
-    root: &HostRoot,
+    host_root: &HostRoot,
     ports: &[RdmaPort],
     traffic_class: u8,
     query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for port in ports.iter().filter(|port| port.kind == Kind::Roce) {
-        findings.extend(check_packet_loss(root, port));
+        findings.extend(check_packet_loss(host_root, port));
         match &port.interface {
             Some(interface) if !port.is_software => {
                 findings.extend(check_card_qos(
-                    root,
+                    host_root,
                     interface,
                     traffic_class >> 2,
                     query_dcb_settings(interface),
                 ));
-                findings.extend(congestion_counters_finding(root, port));
+                findings.extend(congestion_counters_finding(host_root, port));
             }
             _ => {
                 let text = format!(
@@ -60,11 +60,11 @@ pub fn check_lossless_roce(
     findings
 }
 
-fn check_packet_loss(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+fn check_packet_loss(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter = |name: &&'static str| {
         Some((
             *name,
-            root.read_number(port.sysfs_path(&format!("hw_counters/{name}")))?,
+            host_root.read_number(port.sysfs_path(&format!("hw_counters/{name}")))?,
         ))
     };
     let loss_counters: Vec<_> = LOSS_COUNTER_NAMES.iter().filter_map(read_counter).collect();
@@ -95,7 +95,7 @@ fn check_packet_loss(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
 }
 
 fn check_card_qos(
-    root: &HostRoot,
+    host_root: &HostRoot,
     interface: &str,
     dscp: u8,
     dcb_settings_result: io::Result<TrafficClasses>,
@@ -103,8 +103,8 @@ fn check_card_qos(
     // If NVIDIA's driver package is installed, it provides `mlnx_qos` and shows the trust mode in
     // sysfs. With the in-kernel driver, the card trusts DSCP as soon as at least one DSCP value is
     // mapped to a priority (kernel commit "net/mlx5e: Add dcbnl dscp to priority support").
-    let has_mlnx_qos = root.exists("usr/bin/mlnx_qos");
-    let trust_mode = root.read_text(format!("sys/class/net/{interface}/qos/trust"));
+    let has_mlnx_qos = host_root.exists("usr/bin/mlnx_qos");
+    let trust_mode = host_root.read_text(format!("sys/class/net/{interface}/qos/trust"));
     let dcb_settings = match dcb_settings_result {
         Ok(dcb_settings) => dcb_settings,
         Err(error) => {
@@ -175,21 +175,21 @@ fn check_card_qos(
             }));
         }
     }
-    findings.extend(check_ecn(root, interface, priority));
+    findings.extend(check_ecn(host_root, interface, priority));
     findings
 }
 
 /// Checks the ECN settings, which only NVIDIA's driver package exposes. ECN is enabled separately
 /// for the receiver (notification point, `roce_np`) and the sender (reaction point, `roce_rp`). See
 /// "Explicit Congestion Notification" at docs.nvidia.com.
-fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
+fn check_ecn(host_root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
     let enable_files = ["roce_np", "roce_rp"]
         .map(|ecn_role| format!("sys/class/net/{interface}/ecn/{ecn_role}/enable/{priority}"));
     let mut disabled_files = enable_files
         .iter()
-        .filter(|file| root.read_text(file).as_deref() == Some("0"))
+        .filter(|file| host_root.read_text(file).as_deref() == Some("0"))
         .peekable();
-    if !enable_files.iter().any(|file| root.exists(file)) {
+    if !enable_files.iter().any(|file| host_root.exists(file)) {
         let text = format!(
             "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; \
              the in-kernel driver has ECN enabled"
@@ -215,9 +215,9 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
     )
 }
 
-fn congestion_counters_finding(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+fn congestion_counters_finding(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter =
-        |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
+        |name: &str| host_root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
     let (marked_packet_count, notifications_sent) = (
         read_counter("np_ecn_marked_roce_packets")?,
         read_counter("np_cnp_sent")?,
@@ -234,14 +234,14 @@ fn congestion_counters_finding(root: &HostRoot, port: &RdmaPort) -> Option<Findi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY_CARD_FILES, list_rdma_ports};
+    use crate::devices::{HEALTHY_NIC_FILES, list_rdma_ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::root::fake_host;
     use std::collections::BTreeMap;
 
     fn run_checks(extra_files: &[(&str, &str)], dcb_settings: &TrafficClasses) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, extra_files].concat());
-        check_lossless_roce(&root, &list_rdma_ports(&root), 106, |interface| {
+        let (_dir, host_root) = fake_host(&[HEALTHY_NIC_FILES, extra_files].concat());
+        check_lossless_roce(&host_root, &list_rdma_ports(&host_root), 106, |interface| {
             assert_eq!(interface, "eth1");
             Ok(dcb_settings.clone())
         })
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn configured_card_passes() {
-        let files = [
+        let extra_files = [
             ("sys/class/net/eth1/ecn/roce_np/enable/3", "1"),
             ("sys/class/net/eth1/ecn/roce_rp/enable/3", "1"),
             (
@@ -265,7 +265,7 @@ mod tests {
                 "0",
             ),
         ];
-        let findings = run_checks(&files, &healthy_dcb_settings());
+        let findings = run_checks(&extra_files, &healthy_dcb_settings());
         assert!(
             findings.len() > 3
                 && findings
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn each_misconfiguration_has_message_and_fix() {
-        let files = [
+        let extra_files = [
             ("sys/class/net/eth1/ecn/roce_np/enable/3", "1"),
             ("sys/class/net/eth1/ecn/roce_rp/enable/3", "0"),
             (
@@ -289,7 +289,7 @@ mod tests {
             pfc_priorities: Some(0),
             ..TrafficClasses::default()
         };
-        let findings = run_checks(&files, &unconfigured_dcb_settings);
+        let findings = run_checks(&extra_files, &unconfigured_dcb_settings);
         let fix_commands =
             |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
         assert_eq!(
@@ -354,10 +354,11 @@ mod tests {
             .commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
-        let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
-        let unsupported_findings = check_lossless_roce(&root, &list_rdma_ports(&root), 106, |_| {
-            Err(io::ErrorKind::Unsupported.into())
-        });
+        let (_dir, host_root) = fake_host(HEALTHY_NIC_FILES);
+        let unsupported_findings =
+            check_lossless_roce(&host_root, &list_rdma_ports(&host_root), 106, |_| {
+                Err(io::ErrorKind::Unsupported.into())
+            });
         assert_eq!(
             find_by_prefix(
                 &unsupported_findings,

@@ -19,26 +19,26 @@ const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
 const CAPABILITIES_MAX: usize = 960;
 
 /// Runs all PCI checks.
-pub fn check_pci(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
+pub fn check_pci(host_root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
     let mut one_port_per_card: Vec<&RdmaPort> =
         ports.iter().filter(|port| !port.is_software).collect();
     one_port_per_card.dedup_by_key(|port| &port.device);
     let mut findings: Vec<Finding> = one_port_per_card
         .iter()
-        .filter_map(|port| check_iommu(root, port))
+        .filter_map(|port| check_iommu(host_root, port))
         .collect();
-    if has_gpu(root) && !one_port_per_card.is_empty() {
-        findings.push(check_gpudirect_support(root));
-        findings.push(check_acs(root));
+    if has_nvidia_gpu(host_root) && !one_port_per_card.is_empty() {
+        findings.push(check_gpudirect_support(host_root));
+        findings.push(check_acs(host_root));
     }
     findings
 }
 
 /// Checks whether the IOMMU translates the DMA addresses of the port's card. An IOMMU group of type
 /// `identity` is in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
-fn check_iommu(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+fn check_iommu(host_root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let device_name = &port.device;
-    let Some(group_type) = root.read_text(port.device_sysfs_path("iommu_group/type")) else {
+    let Some(group_type) = host_root.read_text(port.device_sysfs_path("iommu_group/type")) else {
         return Some(Finding::ok(
             TOPIC,
             format!("{device_name} accesses memory without an IOMMU"),
@@ -59,37 +59,38 @@ fn check_iommu(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     Some(Finding::warning(TOPIC, text).with_fix(fix_command))
 }
 
-fn read_device_attribute(root: &HostRoot, pci_address: &str, name: &str) -> String {
-    root.read_text(format!("sys/bus/pci/devices/{pci_address}/{name}"))
+fn read_device_attribute(host_root: &HostRoot, pci_address: &str, name: &str) -> String {
+    host_root
+        .read_text(format!("sys/bus/pci/devices/{pci_address}/{name}"))
         .unwrap_or_default()
 }
 
 /// Returns whether the host has an NVIDIA display or 3D controller.
-fn has_gpu(root: &HostRoot) -> bool {
+fn has_nvidia_gpu(host_root: &HostRoot) -> bool {
     let is_gpu = |pci_address: &String| {
-        read_device_attribute(root, pci_address, "vendor") == "0x10de"
-            && read_device_attribute(root, pci_address, "class").starts_with("0x03")
+        read_device_attribute(host_root, pci_address, "vendor") == "0x10de"
+            && read_device_attribute(host_root, pci_address, "class").starts_with("0x03")
     };
-    root.list_dir("sys/bus/pci/devices").iter().any(is_gpu)
+    host_root.list_dir("sys/bus/pci/devices").iter().any(is_gpu)
 }
 
 /// Checks that RDMA cards can access GPU memory (GPUDirect RDMA). That needs either a peer memory
 /// module or DMA-BUF. NVIDIA's open kernel modules support DMA-BUF. See "GPUDirect RDMA" at
 /// docs.nvidia.com.
-fn check_gpudirect_support(root: &HostRoot) -> Finding {
-    let driver_version = root
+fn check_gpudirect_support(host_root: &HostRoot) -> Finding {
+    let driver_version = host_root
         .read_text("proc/driver/nvidia/version")
         .unwrap_or_default();
     let peer_memory_module = ["nvidia_peermem", "nv_peer_mem"]
         .into_iter()
-        .find(|name| root.exists(format!("sys/module/{name}")));
+        .find(|name| host_root.exists(format!("sys/module/{name}")));
     match peer_memory_module {
         Some(peer_memory_module) => Finding::ok(
             TOPIC,
             format!("RDMA cards can access GPU memory ({peer_memory_module})"),
         ),
         None if driver_version.contains("Open Kernel Module")
-            && root.kernel_version() >= Some((5, 12)) =>
+            && host_root.kernel_version() >= Some((5, 12)) =>
         {
             Finding::ok(TOPIC, "RDMA cards can access GPU memory (DMA-BUF)")
         }
@@ -105,14 +106,15 @@ fn check_gpudirect_support(root: &HostRoot) -> Finding {
 
 /// Finds PCI bridges whose ACS settings route transfers between an RDMA card and a GPU through the
 /// CPU.
-fn check_acs(root: &HostRoot) -> Finding {
+fn check_acs(host_root: &HostRoot) -> Finding {
     let (mut redirecting_bridges, mut has_unreadable_bridge) = (Vec::new(), false);
-    for pci_address in root.list_dir("sys/bus/pci/devices") {
-        if !read_device_attribute(root, &pci_address, "class").starts_with("0x0604") {
+    for pci_address in host_root.list_dir("sys/bus/pci/devices") {
+        if !read_device_attribute(host_root, &pci_address, "class").starts_with("0x0604") {
             continue;
         }
-        let config_space = fs::read(root.path(format!("sys/bus/pci/devices/{pci_address}/config")))
-            .unwrap_or_default();
+        let config_space =
+            fs::read(host_root.path(format!("sys/bus/pci/devices/{pci_address}/config")))
+                .unwrap_or_default();
         // Non-root users can read only the first 64 bytes of the configuration space.
         has_unreadable_bridge |= config_space.len() < EXTENDED_CAPABILITIES_OFFSET;
         if read_acs_control(&config_space).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
@@ -149,15 +151,15 @@ fn check_acs(root: &HostRoot) -> Finding {
 fn read_acs_control(config_space: &[u8]) -> Option<u16> {
     let mut offset = EXTENDED_CAPABILITIES_OFFSET;
     for _ in 0..CAPABILITIES_MAX {
-        let header = u32::from_le_bytes(*config_space.get(offset..)?.first_chunk()?);
-        if header & 0xffff == ACS_CAPABILITY_ID {
+        let capability_header = u32::from_le_bytes(*config_space.get(offset..)?.first_chunk()?);
+        if capability_header & 0xffff == ACS_CAPABILITY_ID {
             return Some(u16::from_le_bytes(
                 *config_space
                     .get(offset + ACS_CONTROL_OFFSET..)?
                     .first_chunk()?,
             ));
         }
-        offset = (header >> 20) as usize;
+        offset = (capability_header >> 20) as usize;
         if offset < EXTENDED_CAPABILITIES_OFFSET {
             return None;
         }
@@ -168,7 +170,7 @@ fn read_acs_control(config_space: &[u8]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY_CARD_FILES, list_rdma_ports};
+    use crate::devices::{HEALTHY_NIC_FILES, list_rdma_ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::root::fake_host;
 
@@ -179,16 +181,16 @@ mod tests {
     const BRIDGE_DIR: &str = "sys/bus/pci/devices/0000:16:00.0";
 
     fn run_checks(extra_files: &[(&str, &str)], acs_control_bits: u8) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, extra_files].concat());
+        let (_dir, host_root) = fake_host(&[HEALTHY_NIC_FILES, extra_files].concat());
         let mut config_space = vec![0; 4096];
         // An unrelated capability, followed by ACS at 0x148.
         config_space[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
         config_space[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS_CAPABILITY_ID).to_le_bytes());
         config_space[0x14e] = acs_control_bits;
-        if root.exists(BRIDGE_DIR) {
-            fs::write(root.path(format!("{BRIDGE_DIR}/config")), config_space).unwrap();
+        if host_root.exists(BRIDGE_DIR) {
+            fs::write(host_root.path(format!("{BRIDGE_DIR}/config")), config_space).unwrap();
         }
-        check_pci(&root, &list_rdma_ports(&root))
+        check_pci(&host_root, &list_rdma_ports(&host_root))
     }
 
     #[test]

@@ -20,11 +20,12 @@ struct ListeningSocket {
 
 /// Checks every configured listen address.
 pub fn check_listen_ports(
-    root: &HostRoot,
+    host_root: &HostRoot,
     host_config: &HostConfig,
     processes: &[Process],
 ) -> Vec<Finding> {
-    let (listeners, local_addresses) = (read_listening_sockets(root), read_local_addresses(root));
+    let (listening_sockets, local_ips) =
+        (read_listening_sockets(host_root), read_local_ips(host_root));
     let endpoints = host_config
         .roles
         .iter()
@@ -32,11 +33,11 @@ pub fn check_listen_ports(
     endpoints
         .map(|(role, endpoint)| {
             check_endpoint(
-                root,
+                host_root,
                 role,
                 endpoint,
-                &listeners,
-                &local_addresses,
+                &listening_sockets,
+                &local_ips,
                 processes,
             )
         })
@@ -44,11 +45,11 @@ pub fn check_listen_ports(
 }
 
 fn check_endpoint(
-    root: &HostRoot,
+    host_root: &HostRoot,
     role: &Role,
     endpoint: &ListenEndpoint,
-    listeners: &[ListeningSocket],
-    local_addresses: &[IpAddr],
+    listening_sockets: &[ListeningSocket],
+    local_ips: &[IpAddr],
     processes: &[Process],
 ) -> Finding {
     let (role_name, address, port) = (role.name, &endpoint.address, endpoint.port());
@@ -56,9 +57,8 @@ fn check_endpoint(
         HostPort::Ip(address) => Some(address.ip()),
         HostPort::Name(_) => None,
     };
-    let is_local =
-        |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_addresses.contains(ip);
-    if let Some(ip) = ip.filter(|ip| !local_addresses.is_empty() && !is_local(ip)) {
+    let is_local = |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_ips.contains(ip);
+    if let Some(ip) = ip.filter(|ip| !local_ips.is_empty() && !is_local(ip)) {
         let text = format!(
             "the {role_name} is configured to listen on {address}, but {ip} is not an address of this \
              host"
@@ -72,7 +72,7 @@ fn check_endpoint(
         };
         listener.port == port && ip.is_none_or(overlaps_listener)
     };
-    let Some(conflicting_listener) = listeners
+    let Some(conflicting_listener) = listening_sockets
         .iter()
         .filter(|_| endpoint.is_tcp)
         .find(is_conflicting)
@@ -82,7 +82,7 @@ fn check_endpoint(
             format!("the {role_name} can listen on {address}: the port is not in use"),
         );
     };
-    match find_socket_owner(root, processes, &conflicting_listener.inode) {
+    match find_socket_owner(host_root, processes, &conflicting_listener.inode) {
         None => {
             let text = format!(
                 "{address}, which the {role_name} needs, is in use; run as root to see which process \
@@ -109,7 +109,7 @@ fn check_endpoint(
             );
             // Suggest the commands that stop the other process only as shell comments, since
             // someone may depend on that process.
-            Finding::fatal(TOPIC, text).with_fix(match process.systemd_service(root) {
+            Finding::fatal(TOPIC, text).with_fix(match process.systemd_service(host_root) {
                 // If Docker publishes the port, only suggest a command that shows the container.
                 // docker-proxy belongs to the Docker service, and stopping that would stop every
                 // container.
@@ -121,9 +121,9 @@ fn check_endpoint(
     }
 }
 
-fn read_listening_sockets(root: &HostRoot) -> Vec<ListeningSocket> {
+fn read_listening_sockets(host_root: &HostRoot) -> Vec<ListeningSocket> {
     let socket_tables =
-        ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.read_text(file).unwrap_or_default());
+        ["proc/net/tcp", "proc/net/tcp6"].map(|file| host_root.read_text(file).unwrap_or_default());
     socket_tables
         .iter()
         .flat_map(|text| text.lines().skip(1))
@@ -136,10 +136,10 @@ fn parse_listening_socket(line: &str) -> Option<ListeningSocket> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (hex_address, hex_port) = fields.get(1)?.split_once(':')?;
     let inode = (*fields.get(9)?).to_owned();
-    let hex_port = u16::from_str_radix(hex_port, 16).ok()?;
+    let port = u16::from_str_radix(hex_port, 16).ok()?;
     (fields.get(3) == Some(&TCP_LISTEN)).then_some(ListeningSocket {
         address: parse_hex_address(hex_address)?,
-        port: hex_port,
+        port,
         inode,
     })
 }
@@ -164,10 +164,10 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 }
 
 /// Returns this host's IP addresses, or an empty list if they cannot be read.
-fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
+fn read_local_ips(host_root: &HostRoot) -> Vec<IpAddr> {
     // In `/proc/net/fib_trie`, a local address takes two lines: one such as `|-- 10.0.0.4`, and
     // then `/32 host LOCAL`.
-    let fib_trie = root.read_text("proc/net/fib_trie").unwrap_or_default();
+    let fib_trie = host_root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = fib_trie.lines().map(str::trim).collect();
     let is_local_route = |line_pair: &&[&str]| {
         line_pair
@@ -178,7 +178,7 @@ fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
         .windows(2)
         .filter(is_local_route)
         .filter_map(|line_pair| line_pair.first()?.strip_prefix("|-- ")?.parse().ok());
-    let ipv6_interface_table = root.read_text("proc/net/if_inet6").unwrap_or_default();
+    let ipv6_interface_table = host_root.read_text("proc/net/if_inet6").unwrap_or_default();
     let ipv6_addresses = ipv6_interface_table.lines().filter_map(|line| {
         let address_bits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
         Some(IpAddr::V6(Ipv6Addr::from(address_bits)))
@@ -199,18 +199,18 @@ mod tests {
     use crate::root::fake_host;
     use std::os::unix::fs::symlink;
 
-    const PROC_NET_TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+    const SAMPLE_PROC_NET_TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
          timeout inode\n0: 00000000:2328 00000000:0000 0A 00000000:00000000 00:00000000 00000000  \
          0  0 777 1 0 100 0 0 10 0\n1: 0400000A:23F1 00000000:0000 0A 00000000:00000000 \
          00:00000000 00000000  0  0 888 1 0 100 0 0 10 0\n2: 0400000A:2500 0400000A:2500 01 \
          00000000:00000000 00:00000000 00000000  0  0 999 1 0 100 0 0 10 0\n";
-    const FIB_TRIE: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- \
+    const SAMPLE_FIB_TRIE: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- \
          10.0.0.4\n        /32 host LOCAL\n";
 
     fn run_check(role_name: &'static str, address: &str) -> Finding {
-        let (_dir, root) = fake_host(&[
-            ("proc/net/tcp", PROC_NET_TCP),
-            ("proc/net/fib_trie", FIB_TRIE),
+        let (_dir, host_root) = fake_host(&[
+            ("proc/net/tcp", SAMPLE_PROC_NET_TCP),
+            ("proc/net/fib_trie", SAMPLE_FIB_TRIE),
             ("proc/41/comm", "nginx\n"),
             ("proc/41/cmdline", "nginx: master\0"),
             ("proc/41/cgroup", "0::/system.slice/nginx.service\n"),
@@ -221,7 +221,7 @@ mod tests {
             ),
         ]);
         for (pid, inode) in [(41, 777), (42, 888)] {
-            let fd_dir = root.path(format!("proc/{pid}/fd"));
+            let fd_dir = host_root.path(format!("proc/{pid}/fd"));
             std::fs::create_dir_all(&fd_dir).unwrap();
             symlink(format!("socket:[{inode}]"), fd_dir.join("3")).unwrap();
         }
@@ -239,7 +239,7 @@ mod tests {
             roles: vec![role],
             ..HostConfig::default()
         };
-        check_listen_ports(&root, &host_config, &list_processes(&root)).remove(0)
+        check_listen_ports(&host_root, &host_config, &list_processes(&host_root)).remove(0)
     }
 
     #[test]

@@ -15,8 +15,8 @@ pub struct Process {
 
 impl Process {
     /// Returns the systemd service that the process belongs to, if any. User services are ignored.
-    pub fn systemd_service(&self, root: &HostRoot) -> Option<String> {
-        let cgroup_text = root.read_text(format!("proc/{}/cgroup", self.pid))?;
+    pub fn systemd_service(&self, host_root: &HostRoot) -> Option<String> {
+        let cgroup_text = host_root.read_text(format!("proc/{}/cgroup", self.pid))?;
         let system_cgroup_lines = cgroup_text
             .lines()
             .filter(|line| line.contains("/system.slice/"));
@@ -28,14 +28,14 @@ impl Process {
 }
 
 /// Returns all visible processes.
-pub fn list_processes(root: &HostRoot) -> Vec<Process> {
-    let pids = root
+pub fn list_processes(host_root: &HostRoot) -> Vec<Process> {
+    let pids = host_root
         .list_dir("proc")
         .into_iter()
         .filter_map(|name| name.parse::<u32>().ok());
     let read_process = |pid: u32| {
-        let name = root.read_text(format!("proc/{pid}/comm"))?;
-        let cmdline = root
+        let name = host_root.read_text(format!("proc/{pid}/comm"))?;
+        let cmdline = host_root
             .read_text(format!("proc/{pid}/cmdline"))
             .unwrap_or_default();
         let mut arguments = cmdline.split('\0');
@@ -53,10 +53,14 @@ pub fn list_processes(root: &HostRoot) -> Vec<Process> {
 }
 
 /// Returns the process that owns the socket with this inode number.
-pub fn find_socket_owner(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
-    let socket_link_target = format!("socket:[{inode}]");
+pub fn find_socket_owner(
+    host_root: &HostRoot,
+    processes: &[Process],
+    socket_inode: &str,
+) -> Option<Process> {
+    let socket_link_target = format!("socket:[{socket_inode}]");
     let owns_socket = |process: &&Process| {
-        let fd_entries = fs::read_dir(root.path(format!("proc/{}/fd", process.pid)))
+        let fd_entries = fs::read_dir(host_root.path(format!("proc/{}/fd", process.pid)))
             .into_iter()
             .flatten()
             .flatten();

@@ -18,7 +18,7 @@ use tenfour_types::HostPort;
 pub struct HostConfig {
     pub roles: Vec<Role>,
     /// The `[cluster]` section: the metadata replicas' addresses and the cluster key file.
-    pub cluster: Option<ClusterSection>,
+    pub cluster_section: Option<ClusterSection>,
     /// Whether any of the processes needs an RDMA device in order to start.
     pub needs_rdma: bool,
     /// The errors that `tenfour config check` would report for these processes.
@@ -75,7 +75,7 @@ impl ListenEndpoint {
     /// Unix socket.
     fn parse_fabric_endpoint(text: &str, default_transport: &str) -> Option<Self> {
         let (transport, address) = match text.split_once(':') {
-            Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
+            Some((transport @ ("verbs" | "tcp"), address)) => (transport, address),
             _ => (default_transport, text),
         };
         let address = address.parse().ok()?;
@@ -145,14 +145,14 @@ impl HostConfig {
             name: T::ROLE,
             ..process_config.to_role()
         });
-        self.cluster
+        self.cluster_section
             .get_or_insert_with(|| process_config.cluster().clone());
         Ok(process_config.tcp_listen_addresses())
     }
 
     /// The traffic class of RDMA packets (DSCP and ECN bits).
     pub fn traffic_class(&self) -> u8 {
-        self.cluster
+        self.cluster_section
             .as_ref()
             .and_then(|cluster| cluster.rdma_traffic_class)
             .unwrap_or(TRAFFIC_CLASS_DEFAULT)
@@ -165,7 +165,7 @@ impl HostConfig {
 fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
     let table = config::read_table(config_path)?;
     let file_role = match () {
-        () if SharedConfig::is_shared(&table) => T::ROLE,
+        () if SharedConfig::is_shared_file(&table) => T::ROLE,
         () if table.contains_key("peers") => "meta",
         () if table.contains_key("target") => "node",
         () => "gateway",
@@ -337,30 +337,36 @@ gateway = true
         let config_path = dir.path().join("cluster.toml");
         std::fs::write(&config_path, SHARED_CONFIG_TOML).unwrap();
         let storage_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
-        let [meta, node] = &storage_config.roles[..] else {
+        let [meta_role, node_role] = &storage_config.roles[..] else {
             panic!("expected 2 roles, found {}", storage_config.roles.len())
         };
         assert_eq!(
-            (meta.name, node.name, storage_config.traffic_class()),
+            (
+                meta_role.name,
+                node_role.name,
+                storage_config.traffic_class()
+            ),
             ("meta", "node", 96)
         );
         assert_eq!(
-            (meta.endpoints[0].port(), node.endpoints[0].port()),
+            (meta_role.endpoints[0].port(), node_role.endpoints[0].port()),
             (9101, 9201)
         );
         assert!(
-            node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage_config.needs_rdma
+            node_role.endpoints[0].is_rdma
+                && node_role.endpoints[0].is_tcp
+                && !storage_config.needs_rdma
         );
         assert_eq!(
-            (node.disks.len(), node.disks[1].capacity_bytes),
+            (node_role.disks.len(), node_role.disks[1].capacity_bytes),
             (2, Some(1 << 40))
         );
         assert_eq!(
-            node.rdma_registered_bytes,
+            node_role.rdma_registered_bytes,
             (1 << 30) + 2 * (32 << 20),
             "the registered memory should include repair memory for each disk"
         );
-        assert!(node.file_descriptor_count > 1300);
+        assert!(node_role.file_descriptor_count > 1300);
         let edge_config = HostConfig::read(Some(&config_path), Some("edge")).unwrap();
         let endpoints = &edge_config.roles[0].endpoints;
         assert!(
@@ -377,12 +383,15 @@ gateway = true
         let text = SHARED_CONFIG_TOML.replace("[node]", "[node]\nclient_listen = [':9203']");
         std::fs::write(&config_path, text).unwrap();
         let host_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
-        let node = &host_config.roles[1];
-        let last_endpoint = node.all_endpoints().last().unwrap();
+        let node_role = &host_config.roles[1];
+        let last_endpoint = node_role.all_endpoints().last().unwrap();
         assert_eq!(last_endpoint.address.to_string(), "10.0.0.2:9203");
         assert!(last_endpoint.is_rdma && last_endpoint.is_tcp && !host_config.needs_rdma);
         assert_eq!(
-            (node.rdma_registered_bytes, node.file_descriptor_count),
+            (
+                node_role.rdma_registered_bytes,
+                node_role.file_descriptor_count
+            ),
             ((1024 + 2 * 32 + 256) << 20, 1024 + 2 * 150 + 4096)
         );
     }

@@ -53,8 +53,8 @@ impl HostRoot {
 
     /// Returns the kernel's major and minor version: `(6, 12)` for `6.12.3-amd64`.
     pub fn kernel_version(&self) -> Option<(u32, u32)> {
-        let release = self.read_text("proc/sys/kernel/osrelease")?;
-        let mut version_parts = release.split(|ch: char| !ch.is_ascii_digit());
+        let kernel_release = self.read_text("proc/sys/kernel/osrelease")?;
+        let mut version_parts = kernel_release.split(|ch: char| !ch.is_ascii_digit());
         Some((
             version_parts.next()?.parse().ok()?,
             version_parts.next()?.parse().ok()?,
@@ -63,11 +63,11 @@ impl HostRoot {
 
     /// Returns a value from `/proc/meminfo`. Values in kB are converted to bytes. Page counts are
     /// returned unchanged.
-    pub fn read_meminfo(&self, name: &str) -> Option<u64> {
+    pub fn read_meminfo(&self, field_name: &str) -> Option<u64> {
         let text = self.read_text("proc/meminfo")?;
         let value_and_unit = text
             .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+            .find_map(|line| line.strip_prefix(field_name)?.strip_prefix(':'))?;
         let mut words = value_and_unit.split_whitespace();
         let number: u64 = words.next()?.parse().ok()?;
         Some(if words.next() == Some("kB") {

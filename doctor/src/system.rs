@@ -18,16 +18,16 @@ const TIME_DAEMON_NAMES: [&str; 6] = [
 ];
 const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
-pub fn check_kernel_and_clock(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
-    let mut findings = vec![check_kernel_version(root)];
-    findings.extend(check_io_uring(root));
-    findings.extend(check_clock_source(root));
-    findings.push(check_time_daemon(root, processes));
+pub fn check_kernel_and_clock(host_root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
+    let mut findings = vec![check_kernel_version(host_root)];
+    findings.extend(check_io_uring(host_root));
+    findings.extend(check_clock_source(host_root));
+    findings.push(check_time_daemon(host_root, processes));
     findings
 }
 
-fn check_kernel_version(root: &HostRoot) -> Finding {
-    match root.kernel_version() {
+fn check_kernel_version(host_root: &HostRoot) -> Finding {
+    match host_root.kernel_version() {
         // `IORING_OP_READ` requires Linux 5.6 (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
             let text = format!(
@@ -52,8 +52,8 @@ fn check_kernel_version(root: &HostRoot) -> Finding {
 /// Checks that nodes may use io_uring. If the sysctl `kernel.io_uring_disabled` is 1, only members
 /// of `kernel.io_uring_group` may use it. If it is 2, nobody may. See
 /// Documentation/admin-guide/sysctl/kernel.rst.
-fn check_io_uring(root: &HostRoot) -> Option<Finding> {
-    if root.kernel_version()? < (5, 6) {
+fn check_io_uring(host_root: &HostRoot) -> Option<Finding> {
+    if host_root.kernel_version()? < (5, 6) {
         return None;
     }
     let text = "nodes read sequentially, one disk read at a time, because io_uring is disabled";
@@ -64,11 +64,11 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
         ))
     };
     Some(
-        match root.read_number("proc/sys/kernel/io_uring_disabled") {
+        match host_root.read_number("proc/sys/kernel/io_uring_disabled") {
             None | Some(0) => Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"),
             Some(1) => {
-                let io_uring_gid = root.read_number("proc/sys/kernel/io_uring_group");
-                let tenfour_gid = root.read_text("etc/group").and_then(|groups| {
+                let io_uring_gid = host_root.read_number("proc/sys/kernel/io_uring_group");
+                let tenfour_gid = host_root.read_text("etc/group").and_then(|groups| {
                     groups.lines().find_map(|line| {
                         line.strip_prefix("tenfour:")?
                             .split(':')
@@ -98,8 +98,8 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
 
 /// Warns about a slow clock source. With such a source, each clock read needs a system call or a
 /// bus access, and takes about a microsecond.
-fn check_clock_source(root: &HostRoot) -> Option<Finding> {
-    let current_source = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
+fn check_clock_source(host_root: &HostRoot) -> Option<Finding> {
+    let current_source = host_root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current_source.as_str()) {
         return Some(Finding::ok(
             CLOCK_TOPIC,
@@ -109,7 +109,7 @@ fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let text = format!(
         "the clock source is slow ({current_source}), and every request reads the clock many times"
     );
-    let available_sources = root
+    let available_sources = host_root
         .read_text(format!("{CLOCKSOURCE_DIR}/available_clocksource"))
         .unwrap_or_default();
     Some(
@@ -124,7 +124,7 @@ fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     )
 }
 
-fn check_time_daemon(root: &HostRoot, processes: &[Process]) -> Finding {
+fn check_time_daemon(host_root: &HostRoot, processes: &[Process]) -> Finding {
     let time_daemon = processes
         .iter()
         .find(|process| TIME_DAEMON_NAMES.contains(&process.name.as_str()));
@@ -133,7 +133,7 @@ fn check_time_daemon(root: &HostRoot, processes: &[Process]) -> Finding {
         // (systemd-timesyncd.service(8)).
         Some(process)
             if process.name == "systemd-timesyn"
-                && !root.exists("run/systemd/timesync/synchronized") =>
+                && !host_root.exists("run/systemd/timesync/synchronized") =>
         {
             let text = "systemd-timesyncd is running, but has not reached a time server yet";
             Finding::warning(CLOCK_TOPIC, text).with_fix("timedatectl timesync-status")
@@ -144,11 +144,13 @@ fn check_time_daemon(root: &HostRoot, processes: &[Process]) -> Finding {
         ),
         // If kthreadd (PID 2) is not visible, the process list is incomplete and may omit a time
         // daemon. That happens in a container, or if other users' processes are hidden.
-        None if root.read_text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
-            CLOCK_TOPIC,
-            "cannot check whether the clock is synchronised: the host's processes are not visible \
+        None if host_root.read_text("proc/2/comm").as_deref() != Some("kthreadd") => {
+            Finding::unchecked(
+                CLOCK_TOPIC,
+                "cannot check whether the clock is synchronised: the host's processes are not visible \
              from here",
-        ),
+            )
+        }
         None => {
             let text = "no time synchronisation service is running: requests are rejected once the clock \
                  is 15 minutes off";
@@ -165,8 +167,8 @@ mod tests {
     use crate::root::fake_host;
 
     fn run_checks(files: &[(&str, &str)]) -> Vec<Finding> {
-        let (_dir, root) = fake_host(files);
-        check_kernel_and_clock(&root, &list_processes(&root))
+        let (_dir, host_root) = fake_host(files);
+        check_kernel_and_clock(&host_root, &list_processes(&host_root))
     }
 
     #[test]

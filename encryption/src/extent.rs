@@ -86,12 +86,12 @@ impl ExtentEncryptor {
     /// # Panics
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot.
-    pub(crate) fn new(data_key: &DataKey, stripe_id: StripeId, offset: u32) -> Self {
+    pub(crate) fn new(data_key: &DataKey, stripe_id: StripeId, offset_in_stripe: u32) -> Self {
         let mut base_nonce = [0; NONCE_LEN];
         getrandom::fill(&mut base_nonce)
             .expect("failed to get random bytes from the operating system");
         Self {
-            extent_key: derive_extent_key(data_key, stripe_id, offset),
+            extent_key: derive_extent_key(data_key, stripe_id, offset_in_stripe),
             base_nonce,
             next_package_number: 0,
         }
@@ -112,20 +112,20 @@ impl ExtentEncryptor {
     /// If `output` has the wrong length, or `plaintext` exceeds AES-GCM's limit of 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn encrypt_package_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
-        let mut nonce = self.base_nonce;
-        for (byte, number_byte) in nonce
+        let mut base_nonce = self.base_nonce;
+        for (byte, package_number_byte) in base_nonce
             .iter_mut()
             .rev()
             .zip(self.next_package_number.to_le_bytes())
         {
-            *byte ^= number_byte;
+            *byte ^= package_number_byte;
         }
         let associated_data = Aad::from(package_associated_data(self.next_package_number, is_last));
         self.next_package_number += 1;
-        let unique_nonce = Nonce::assume_unique_for_key(nonce);
+        let unique_nonce = Nonce::assume_unique_for_key(base_nonce);
         let (ciphertext, trailer) = output.split_at_mut(plaintext.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
-        nonce_out.copy_from_slice(&nonce);
+        nonce_out.copy_from_slice(&base_nonce);
         let result = self.extent_key.seal_out_of_place_scatter(
             unique_nonce,
             associated_data,
@@ -169,7 +169,7 @@ impl ExtentDecryptor {
     /// # Errors
     /// If `plaintext` is too short, or if authentication fails. After an authentication failure,
     /// the output is zeroed.
-    pub fn open(
+    pub fn decrypt_package(
         &self,
         package_number: u32,
         package: &[u8],
@@ -219,12 +219,12 @@ impl ExtentDecryptor {
 }
 
 impl DataKey {
-    /// Returns an encryptor for the extent that will be stored at `offset` in `stripe_id`.
+    /// Returns an encryptor for the extent that will be stored at `offset_in_stripe` in `stripe_id`.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.
-    pub fn extent_encryptor(&self, stripe_id: StripeId, offset: u32) -> ExtentEncryptor {
-        ExtentEncryptor::new(self, stripe_id, offset)
+    pub fn extent_encryptor(&self, stripe_id: StripeId, offset_in_stripe: u32) -> ExtentEncryptor {
+        ExtentEncryptor::new(self, stripe_id, offset_in_stripe)
     }
 
     /// Returns a decryptor for `extent`. `extent.bytes` must be the plaintext length, not the
@@ -234,15 +234,19 @@ impl DataKey {
     }
 }
 
-/// Derives the key for the extent at `offset` in `stripe_id`.
+/// Derives the key for the extent at `offset_in_stripe` in `stripe_id`.
 #[allow(clippy::expect_used)] // The lengths are constants.
-fn derive_extent_key(data_key: &DataKey, stripe_id: StripeId, offset: u32) -> LessSafeKey {
+fn derive_extent_key(
+    data_key: &DataKey,
+    stripe_id: StripeId,
+    offset_in_stripe: u32,
+) -> LessSafeKey {
     let stripe_id_bytes = if is_planted(Bug::StripeNotAuthenticated) {
         [0; _]
     } else {
         stripe_id.to_bytes()
     };
-    let hkdf_info = [&stripe_id_bytes[..], &offset.to_be_bytes()];
+    let hkdf_info = [&stripe_id_bytes[..], &offset_in_stripe.to_be_bytes()];
     let pseudorandom_key = Salt::new(HKDF_SHA256, HKDF_SALT).extract(data_key.bytes());
     let key_material = pseudorandom_key
         .expand(&hkdf_info, &AES_256_GCM)
@@ -303,7 +307,7 @@ mod tests {
             (first_package_number..).zip(ciphertext[stored_range].chunks(PACKAGE_BYTES))
         {
             let mut buffer = vec![0; PACKAGE_PLAINTEXT_BYTES];
-            let result = decryptor.open(package_number, package, &mut buffer);
+            let result = decryptor.decrypt_package(package_number, package, &mut buffer);
             assert!(
                 result.is_ok() || buffer.iter().all(|byte| *byte == 0),
                 "the output must be zeroed on failure"
@@ -318,7 +322,7 @@ mod tests {
     }
 
     /// Generates arbitrary lengths, with a bias towards package boundaries.
-    fn plaintext_lengths() -> impl Strategy<Value = usize> {
+    fn arb_plaintext_len() -> impl Strategy<Value = usize> {
         let near_boundary =
             (1..4_usize, 0..5_usize).prop_map(|(package_count, boundary_offset_plus_two)| {
                 package_count * PACKAGE_PLAINTEXT_BYTES + boundary_offset_plus_two - 2
@@ -398,7 +402,7 @@ mod tests {
 
         #[test]
         fn any_range_of_any_length_decrypts_to_the_plaintext(
-            plaintext_len in plaintext_lengths(),
+            plaintext_len in arb_plaintext_len(),
             range_ends in any::<[prop::sample::Index; 2]>(),
         ) {
             let (key, plaintext) = (DataKey::random(), test_plaintext(plaintext_len));
@@ -411,7 +415,7 @@ mod tests {
 
         #[test]
         fn any_flipped_bit_is_detected(
-            plaintext_len in plaintext_lengths(),
+            plaintext_len in arb_plaintext_len(),
             position: prop::sample::Index,
             bit in 0..8_u8,
         ) {
@@ -423,7 +427,7 @@ mod tests {
         }
 
         #[test]
-        fn truncated_extent_fails_to_decrypt_its_last_package(plaintext_len in plaintext_lengths(), max_truncated_len in plaintext_lengths()) {
+        fn truncated_extent_fails_to_decrypt_its_last_package(plaintext_len in arb_plaintext_len(), max_truncated_len in arb_plaintext_len()) {
             let key = DataKey::random();
             let ciphertext = key.extent_encryptor(STRIPE_ID, EXTENT_OFFSET).encrypt_extent(&test_plaintext(plaintext_len));
             let truncated_len = max_truncated_len.min(plaintext_len);

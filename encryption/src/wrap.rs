@@ -46,17 +46,17 @@ impl WrappingKey {
         LessSafeKey::new(UnboundKey::from(key_material))
     }
 
-    /// Encrypts `key`. `associated_data` is authenticated, so unwrapping requires the same value.
+    /// Encrypts `data_key`. `associated_data` is authenticated, so unwrapping requires the same value.
     ///
     /// # Panics
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot, and a key is far below AES-GCM's length limit.
-    pub fn wrap(&self, key: &DataKey, associated_data: &[u8]) -> Vec<u8> {
+    pub fn wrap_key(&self, data_key: &DataKey, associated_data: &[u8]) -> Vec<u8> {
         let mut wrapped_key = vec![0; WRAPPED_KEY_BYTES];
         let (salt, ciphertext_and_tag) = wrapped_key.split_at_mut(SALT_BYTES);
         let (ciphertext, tag) = ciphertext_and_tag.split_at_mut(KEY_BYTES);
         getrandom::fill(salt).expect("failed to get random bytes from the operating system");
-        ciphertext.copy_from_slice(key.bytes());
+        ciphertext.copy_from_slice(data_key.bytes());
         let tag_result = self.derive_key(salt).seal_in_place_separate_tag(
             zero_nonce(),
             Aad::from(associated_data),
@@ -71,7 +71,7 @@ impl WrappingKey {
     }
 
     /// Decrypts a key that was wrapped with the same `associated_data`.
-    pub fn unwrap(
+    pub fn unwrap_key(
         &self,
         wrapped_key: &[u8],
         associated_data: &[u8],
@@ -108,29 +108,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_and_context_unwrap() {
-        let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let wrapped_key = wrapping_key.wrap(&key, b"here");
+    fn unwrapping_requires_same_key_and_associated_data() {
+        let (wrapping_key, data_key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
+        let wrapped_key = wrapping_key.wrap_key(&data_key, b"here");
         assert_eq!(wrapped_key.len(), WRAPPED_KEY_BYTES);
         assert_eq!(
-            wrapping_key.unwrap(&wrapped_key, b"here").unwrap().bytes(),
-            key.bytes()
+            wrapping_key
+                .unwrap_key(&wrapped_key, b"here")
+                .unwrap()
+                .bytes(),
+            data_key.bytes()
         );
-        assert!(wrapping_key.unwrap(&wrapped_key, b"there").is_err());
+        assert!(wrapping_key.unwrap_key(&wrapped_key, b"there").is_err());
         assert!(
             WrappingKey::new(&[8; KEY_BYTES])
-                .unwrap(&wrapped_key, b"here")
+                .unwrap_key(&wrapped_key, b"here")
                 .is_err()
         );
         for index in 0..wrapped_key.len() {
             let mut corrupted_key = wrapped_key.clone();
             corrupted_key[index] ^= 1;
             assert!(
-                wrapping_key.unwrap(&corrupted_key, b"here").is_err(),
+                wrapping_key.unwrap_key(&corrupted_key, b"here").is_err(),
                 "{index}"
             );
             assert!(
-                wrapping_key.unwrap(&wrapped_key[..index], b"here").is_err(),
+                wrapping_key
+                    .unwrap_key(&wrapped_key[..index], b"here")
+                    .is_err(),
                 "{index}"
             );
         }
@@ -138,9 +143,11 @@ mod tests {
 
     #[test]
     fn wrapping_is_randomized_and_debug_hides_keys() {
-        let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let (first_wrapped_key, second_wrapped_key) =
-            (wrapping_key.wrap(&key, b""), wrapping_key.wrap(&key, b""));
+        let (wrapping_key, data_key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
+        let (first_wrapped_key, second_wrapped_key) = (
+            wrapping_key.wrap_key(&data_key, b""),
+            wrapping_key.wrap_key(&data_key, b""),
+        );
         assert_ne!(
             first_wrapped_key[..SALT_BYTES],
             second_wrapped_key[..SALT_BYTES]
@@ -149,7 +156,7 @@ mod tests {
             first_wrapped_key[SALT_BYTES..],
             second_wrapped_key[SALT_BYTES..]
         );
-        let debug_output = format!("{wrapping_key:?} {key:?}");
+        let debug_output = format!("{wrapping_key:?} {data_key:?}");
         assert_eq!(debug_output, "WrappingKey(…) DataKey(…)");
     }
 }

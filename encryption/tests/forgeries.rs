@@ -72,7 +72,7 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
     });
     let package_decrypts = |(package_number, package)| {
         decryptor
-            .open(
+            .decrypt_package(
                 package_number,
                 package,
                 &mut vec![0; PACKAGE_PLAINTEXT_BYTES],

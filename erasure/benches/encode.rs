@@ -26,8 +26,8 @@ fn main() {
         isa_l: env::var_os("ISAL").map(Into::into),
         ..Options::default()
     };
-    if let Ok(sizes) = env::var("SHARDS") {
-        options.shard_bytes = sizes
+    if let Ok(shard_sizes_text) = env::var("SHARDS") {
+        options.shard_bytes = shard_sizes_text
             .split(',')
             .map(|size| {
                 size.parse()

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use md5::{Digest as _, Md5 as ReferenceMd5};
 use tenfour_erasure::{Md5, Md5Lanes};
 
-const ROUNDS: usize = 9;
+const ROUND_COUNT: usize = 9;
 const MEASURE_DURATION: Duration = Duration::from_millis(8);
 /// Bytes that one MD5 update hashes from each stream. The gateway uses the same size.
 const UPDATE_BYTES: usize = 64 << 10;
@@ -63,12 +63,13 @@ fn main() {
         let stride_bytes = COLD_CACHE_TOTAL_BYTES / stream_count;
         for (cache_state, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride_bytes)] {
             let streams: Vec<&[u8]> = (0..stream_count)
-                .map(|stream| {
-                    &input_data[stream * stride_bytes..stream * stride_bytes + stream_bytes]
+                .map(|stream_index| {
+                    &input_data
+                        [stream_index * stride_bytes..stream_index * stride_bytes + stream_bytes]
                 })
                 .collect();
             let mut samples_by_hasher = vec![Vec::new(); 2 + kernels.len()];
-            for _ in 0..ROUNDS {
+            for _ in 0..ROUND_COUNT {
                 let mut reference_hashers = vec![ReferenceMd5::new(); stream_count];
                 samples_by_hasher[0].push(measure_gb_per_s(&streams, |chunks| {
                     reference_hashers
@@ -84,9 +85,9 @@ fn main() {
                         .zip(chunks)
                         .for_each(|(md5, chunk)| md5.update(chunk));
                 }));
-                for (kernel, samples_by_hasher) in kernels.iter().zip(&mut samples_by_hasher[2..]) {
+                for (kernel, kernel_samples) in kernels.iter().zip(&mut samples_by_hasher[2..]) {
                     let mut parallel_hashers = sequential_hashers.clone();
-                    samples_by_hasher.push(measure_gb_per_s(&streams, |chunks| {
+                    kernel_samples.push(measure_gb_per_s(&streams, |chunks| {
                         let mut streams_to_update: Vec<_> = parallel_hashers
                             .iter_mut()
                             .zip(chunks.iter().copied())

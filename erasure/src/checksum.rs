@@ -128,8 +128,8 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
 /// ([`geometry::align_to_crc_blocks`](crate::geometry::align_to_crc_blocks)), because a partial
 /// block fails the check. Only the payload's last block may be shorter than `CRC_BLOCK_BYTES`.
 pub fn verify_blocks(bytes: &[u8], first_block_index: usize, sums: &[u64]) -> Result<(), BadBlock> {
-    for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
-        let block_index = first_block_index.saturating_add(position);
+    for (block_index_in_part, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
+        let block_index = first_block_index.saturating_add(block_index_in_part);
         if sums.get(block_index) != Some(&crc64(block)) {
             return Err(BadBlock { block: block_index });
         }
@@ -145,15 +145,13 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
         return None;
     }
     let (full_block_sums, partial_block_sums) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
-    let crc = full_block_sums
+    let full_blocks_crc = full_block_sums
         .iter()
         .fold(0, |crc, sum| shift_by_block(crc) ^ sum);
     let partial_block_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
-    Some(
-        partial_block_sums
-            .first()
-            .map_or(crc, |sum| crc64_combine(crc, *sum, partial_block_bytes)),
-    )
+    Some(partial_block_sums.first().map_or(full_blocks_crc, |sum| {
+        crc64_combine(full_blocks_crc, *sum, partial_block_bytes)
+    }))
 }
 
 /// A block does not match its checksum. Reading the same shard again rarely helps, so reconstruct
@@ -231,14 +229,15 @@ impl Deref for BlockSums {
 impl TryFrom<&[u64]> for BlockSums {
     type Error = TooManyBlocks;
 
-    fn try_from(values: &[u64]) -> Result<Self, TooManyBlocks> {
-        let mut sums = Self::new();
-        let destination = sums.sums.get_mut(..values.len()).ok_or(TooManyBlocks {
-            blocks: values.len(),
-        })?;
-        destination.copy_from_slice(values);
-        sums.len = values.len();
-        Ok(sums)
+    fn try_from(crcs: &[u64]) -> Result<Self, TooManyBlocks> {
+        let mut list = Self::new();
+        let destination = list
+            .sums
+            .get_mut(..crcs.len())
+            .ok_or(TooManyBlocks { blocks: crcs.len() })?;
+        destination.copy_from_slice(crcs);
+        list.len = crcs.len();
+        Ok(list)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::geometry::{ShardRange, StripeGeometry, align_to_crc_blocks};
+use crate::geometry::{ShardRange, StripeGeometry};
 use crate::{
     BlockSums, Codec, RebuiltShard, ReconstructionPlan, SourceShard, all_codecs, best_codec,
     codec_by_name,
@@ -42,13 +42,6 @@ pub fn by_name(name: &str) -> Option<Arc<dyn Codec>> {
     codec_by_name(name)
 }
 
-/// Former name of [`align_to_crc_blocks`].
-#[deprecated(note = "renamed to `align_to_crc_blocks`")]
-#[must_use]
-pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
-    align_to_crc_blocks(range, shard_bytes)
-}
-
 impl BlockSums {
     /// Former name of [`Self::can_hold`].
     #[deprecated(note = "renamed to `can_hold`")]
@@ -70,21 +63,5 @@ impl StripeGeometry {
     #[deprecated(note = "renamed to `shard_ranges`")]
     pub fn touched(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
         self.shard_ranges(range)
-    }
-}
-
-#[cfg(feature = "bench")]
-pub(crate) mod bench {
-    use crate::bench::{ThroughputResult, describe_machine};
-
-    /// Former name of [`ThroughputResult`].
-    #[deprecated(note = "renamed to `ThroughputResult`")]
-    pub type Row = ThroughputResult;
-
-    /// Former name of [`describe_machine`].
-    #[deprecated(note = "renamed to `describe_machine`")]
-    #[must_use]
-    pub fn machine() -> String {
-        describe_machine()
     }
 }

@@ -64,12 +64,12 @@ const fn build_power_tables() -> PowerTables {
         powers: [0; 2 * MULTIPLICATIVE_ORDER],
         logarithms: [0; 256],
     };
-    let (mut value, mut exponent) = (1, 0);
+    let (mut power, mut exponent) = (1, 0);
     while exponent < MULTIPLICATIVE_ORDER {
-        tables.powers[exponent] = value;
-        tables.powers[exponent + MULTIPLICATIVE_ORDER] = value;
-        tables.logarithms[value as usize] = exponent as u8;
-        value = multiply_naive(value, 2);
+        tables.powers[exponent] = power;
+        tables.powers[exponent + MULTIPLICATIVE_ORDER] = power;
+        tables.logarithms[power as usize] = exponent as u8;
+        power = multiply_naive(power, 2);
         exponent += 1;
     }
     tables
@@ -126,17 +126,17 @@ pub(crate) static NIBBLE_TABLES: [[[u8; 16]; 2]; 256] = {
 #[cfg(any(target_arch = "x86_64", test))]
 const fn bit_matrix(constant: u8) -> u64 {
     let mut matrix = 0;
-    let mut bit = 0;
-    while bit < 8 {
-        let product = multiply_naive(constant, 1 << bit);
-        let mut row = 0;
-        while row < 8 {
-            if product >> row & 1 != 0 {
-                matrix |= 1 << (8 * (7 - row) + bit);
+    let mut operand_bit_index = 0;
+    while operand_bit_index < 8 {
+        let product = multiply_naive(constant, 1 << operand_bit_index);
+        let mut product_bit_index = 0;
+        while product_bit_index < 8 {
+            if product >> product_bit_index & 1 != 0 {
+                matrix |= 1 << (8 * (7 - product_bit_index) + operand_bit_index);
             }
-            row += 1;
+            product_bit_index += 1;
         }
-        bit += 1;
+        operand_bit_index += 1;
     }
     matrix
 }
@@ -172,12 +172,12 @@ mod tests {
     #[test]
     fn tables_match_multiplication() {
         for constant in 0..=255_u8 {
-            let [low, high] = NIBBLE_TABLES[usize::from(constant)];
+            let [low_nibble_table, high_nibble_table] = NIBBLE_TABLES[usize::from(constant)];
             let matrix = BIT_MATRICES[usize::from(constant)].to_be_bytes();
             for x in 0..=255_u8 {
                 let product = multiply(constant, x);
                 assert_eq!(
-                    low[usize::from(x & 15)] ^ high[usize::from(x >> 4)],
+                    low_nibble_table[usize::from(x & 15)] ^ high_nibble_table[usize::from(x >> 4)],
                     product
                 );
                 let affine_product = (0..8).fold(0, |bits, row| {

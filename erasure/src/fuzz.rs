@@ -40,11 +40,11 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     let case = FuzzCase::from_header(header);
     let stripe = build_stripe(&case, seed_bytes);
     let codecs = all_codecs();
-    let Some((reference, other_codecs)) = codecs.split_last() else {
+    let Some((reference_codec, other_codecs)) = codecs.split_last() else {
         return false;
     };
-    let expected = run_case(&**reference, &case, &stripe);
-    if let Ok(rebuilt_shards) = &expected {
+    let reference_result = reconstruct_with_codec(&**reference_codec, &case, &stripe);
+    if let Ok(rebuilt_shards) = &reference_result {
         for (index, shard) in case.requested_indices.iter().zip(rebuilt_shards) {
             assert_eq!(
                 shard, &stripe[*index],
@@ -54,13 +54,13 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     }
     for codec in other_codecs {
         assert_eq!(
-            run_case(&**codec, &case, &stripe),
-            expected,
+            reconstruct_with_codec(&**codec, &case, &stripe),
+            reference_result,
             "codec {} returned a different reconstruction result than the reference codec",
             codec.name()
         );
     }
-    expected.is_ok()
+    reference_result.is_ok()
 }
 
 impl FuzzCase {
@@ -172,14 +172,14 @@ fn encode_and_verify_checksums(
     let shard_bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![CANARY; shard_bytes]; 4];
     let mut shard_checksums: [BlockSums; 14] = Default::default();
-    let inputs: [&[u8]; 10] =
+    let data_slices: [&[u8]; 10] =
         std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
-    let mut outputs: [&mut [u8]; 4] = Default::default();
-    outputs
+    let mut parity_slices: [&mut [u8]; 4] = Default::default();
+    parity_slices
         .iter_mut()
         .zip(&mut parity)
         .for_each(|(output, parity)| *output = parity);
-    codec.encode(&inputs, &mut outputs, Some(&mut shard_checksums))?;
+    codec.encode(&data_slices, &mut parity_slices, Some(&mut shard_checksums))?;
     for (block_checksums, shard) in shard_checksums.iter().zip(data.iter().chain(&parity)) {
         assert_eq!(*block_checksums, block_sums(shard), "{}", codec.name());
         assert_eq!(
@@ -194,7 +194,7 @@ fn encode_and_verify_checksums(
 /// Rebuilds the requested shards with one codec, and returns them in the order requested. Each
 /// input and output shard is placed inside a larger buffer, at the misaligned offset that `case`
 /// specifies.
-fn run_case(
+fn reconstruct_with_codec(
     codec: &dyn Codec,
     case: &FuzzCase,
     stripe: &[Vec<u8>; 14],
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn any_ten_shards_rebuild_the_rest() {
-        let seed_inputs = [
+        let corpus_inputs = [
             ("nothing-lost", build_fuzz_input(&[], 3, 0)),
             ("one-data-shard", build_fuzz_input(&[4], 1, 1)),
             ("two-data-shards", build_fuzz_input(&[0, 9], 17, 8)),
@@ -293,7 +293,7 @@ mod tests {
             ("all-parity", build_fuzz_input(&[10, 11, 12, 13], 16, 0)),
             ("four-mixed", build_fuzz_input(&[13, 0, 6, 10], 5, 32)),
         ];
-        replay("erasure_reconstruct", reconstruct, &seed_inputs);
+        replay("erasure_reconstruct", reconstruct, &corpus_inputs);
     }
 
     #[test]

@@ -16,9 +16,6 @@ use std::ops::Range;
 use tenfour_types::Shape;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 
-#[allow(deprecated, reason = "re-exports the deprecated names")]
-pub use crate::deprecated::whole_blocks;
-
 /// The dimensions of a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -115,6 +112,13 @@ pub fn align_to_crc_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usi
             .saturating_mul(CRC_BLOCK_BYTES)
     };
     aligned_start..aligned_end.min(shard_bytes)
+}
+
+/// Former name of [`align_to_crc_blocks`].
+#[deprecated(note = "renamed to `align_to_crc_blocks`")]
+#[must_use]
+pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
+    align_to_crc_blocks(range, shard_bytes)
 }
 
 #[cfg(test)]

@@ -38,11 +38,11 @@ impl Md5 {
     /// Hashes the next bytes of the stream.
     pub fn update(&mut self, bytes: &[u8]) {
         let unconsumed_bytes = self.fill_partial_block(bytes);
-        let (blocks, unconsumed_bytes) = unconsumed_bytes
+        let (whole_blocks, tail) = unconsumed_bytes
             .split_at(unconsumed_bytes.len() - unconsumed_bytes.len() % BLOCK_BYTES);
-        kernel::compress(&mut self.chain, blocks);
-        self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
-        self.start_partial_block(unconsumed_bytes);
+        kernel::compress(&mut self.chain, whole_blocks);
+        self.total_bytes = self.total_bytes.wrapping_add(whole_blocks.len() as u64);
+        self.start_partial_block(tail);
     }
 
     /// Like [`update`](Self::update), but also returns the CRC-64/NVME of the stream up to the end
@@ -52,17 +52,18 @@ impl Md5 {
     pub fn update_with_crc(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_partial_block(bytes);
         let (consumed_prefix, unconsumed_bytes) = bytes.split_at(bytes.len() - rest.len());
-        let (blocks, unconsumed_bytes) = unconsumed_bytes
+        let (whole_blocks, tail) = unconsumed_bytes
             .split_at(unconsumed_bytes.len() - unconsumed_bytes.len() % BLOCK_BYTES);
-        let crc = crc64_combine(
+        let crc_after_prefix = crc64_combine(
             previous_crc,
             crc64(consumed_prefix),
             consumed_prefix.len() as u64,
         );
-        let crc = kernel::compress_with_crc(&mut self.chain, blocks, crc);
-        self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
-        self.start_partial_block(unconsumed_bytes);
-        crc64_combine(crc, crc64(unconsumed_bytes), unconsumed_bytes.len() as u64)
+        let crc_after_blocks =
+            kernel::compress_with_crc(&mut self.chain, whole_blocks, crc_after_prefix);
+        self.total_bytes = self.total_bytes.wrapping_add(whole_blocks.len() as u64);
+        self.start_partial_block(tail);
+        crc64_combine(crc_after_blocks, crc64(tail), tail.len() as u64)
     }
 
     /// Former name of [`Self::update_with_crc`].
@@ -81,13 +82,13 @@ impl Md5 {
         // The padding is one 0x80 byte followed by zeros. It ends 8 bytes before a block boundary,
         // and the message length fills those 8 bytes.
         let padding_to_next_block = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
-        let padding_bytes = if padding_to_next_block > BLOCK_BYTES {
+        let padding_len = if padding_to_next_block > BLOCK_BYTES {
             padding_to_next_block - BLOCK_BYTES
         } else {
             padding_to_next_block
         };
-        padding[padding_bytes..padding_bytes + 8].copy_from_slice(&length_bits.to_le_bytes());
-        self.update(&padding[..padding_bytes + 8]);
+        padding[padding_len..padding_len + 8].copy_from_slice(&length_bits.to_le_bytes());
+        self.update(&padding[..padding_len + 8]);
         let mut digest = [0; 16];
         for (chunk, word) in digest.chunks_exact_mut(4).zip(self.chain) {
             chunk.copy_from_slice(&word.to_le_bytes());
@@ -160,22 +161,22 @@ impl Md5Lanes {
     /// time, because the kernel may never have been tested on this processor. Wrong digests would
     /// cause valid uploads to be rejected.
     fn passes_self_test(&self) -> bool {
-        let bytes: Vec<u8> = (0..=u8::MAX)
+        let test_pattern: Vec<u8> = (0..=u8::MAX)
             .cycle()
             .map(|byte| byte.wrapping_mul(167))
             .take(1024)
             .collect();
         let inputs: Vec<&[u8]> = (0..self.lanes())
-            .filter_map(|lane| bytes.get(lane * 7..lane * 7 + 640))
+            .filter_map(|lane| test_pattern.get(lane * 7..lane * 7 + 640))
             .collect();
-        let mut streams = vec![Md5::new(); inputs.len()];
+        let mut md5_states = vec![Md5::new(); inputs.len()];
         self.update(
-            &mut streams
+            &mut md5_states
                 .iter_mut()
                 .zip(inputs.iter().copied())
                 .collect::<Vec<_>>(),
         );
-        streams
+        md5_states
             .into_iter()
             .zip(inputs)
             .all(|(parallel_md5, input)| {
@@ -234,7 +235,7 @@ impl Md5Lanes {
     /// selected stream with the least input determines that number. Returns false if no stream has
     /// a whole block left.
     fn advance_streams(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
-        let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
+        let whole_blocks_len = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_whole_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
         let mut selected_streams: Vec<_> = streams
             .iter_mut()
@@ -249,7 +250,7 @@ impl Md5Lanes {
             [(md5, bytes), other_streams @ ..]
                 if other_streams.len() + 1 < self.kernel.min_streams() =>
             {
-                let (blocks, rest) = bytes.split_at(whole_block_bytes(bytes));
+                let (blocks, rest) = bytes.split_at(whole_blocks_len(bytes));
                 md5.update(blocks);
                 *bytes = rest;
                 true
@@ -257,21 +258,23 @@ impl Md5Lanes {
             selected_streams => {
                 let bytes_per_stream = selected_streams
                     .iter()
-                    .map(|(_, bytes)| whole_block_bytes(bytes))
+                    .map(|(_, bytes)| whole_blocks_len(bytes))
                     .min()
                     .unwrap_or_default();
                 let mut lane_states = [Chain::default(); LANES_MAX];
-                let mut inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
+                let mut lane_inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
                 for ((lane_state, input), (md5, bytes)) in lane_states
                     .iter_mut()
-                    .zip(&mut inputs)
+                    .zip(&mut lane_inputs)
                     .zip(&mut *selected_streams)
                 {
                     (*input, *bytes) = bytes.split_at(bytes_per_stream);
                     *lane_state = md5.chain;
                 }
-                self.kernel
-                    .advance(&mut lane_states[..stream_count], &inputs[..stream_count]);
+                self.kernel.advance(
+                    &mut lane_states[..stream_count],
+                    &lane_inputs[..stream_count],
+                );
                 for (lane_state, (md5, _)) in lane_states.into_iter().zip(selected_streams) {
                     md5.chain = lane_state;
                     md5.total_bytes = md5.total_bytes.wrapping_add(bytes_per_stream as u64);
@@ -339,23 +342,23 @@ mod tests {
 
     #[test]
     fn all_kernels_handle_any_stream_count() {
-        for hasher in Md5Lanes::all() {
+        for parallel_hasher in Md5Lanes::all() {
             for stream_count in 0..=2 * LANES_MAX + 1 {
                 let inputs: Vec<Vec<u8>> = (0..stream_count)
                     .map(|stream_index| test_bytes(64 * 7, stream_index as u64))
                     .collect();
-                let mut streams = vec![Md5::new(); stream_count];
-                let mut stream_updates: Vec<_> = streams
+                let mut md5_states = vec![Md5::new(); stream_count];
+                let mut stream_updates: Vec<_> = md5_states
                     .iter_mut()
                     .zip(inputs.iter().map(Vec::as_slice))
                     .collect();
-                hasher.update(&mut stream_updates);
-                for (md5, input) in streams.into_iter().zip(&inputs) {
+                parallel_hasher.update(&mut stream_updates);
+                for (md5, input) in md5_states.into_iter().zip(&inputs) {
                     assert_eq!(
                         md5.finish(),
                         reference_digest(input),
                         "kernel {} computed a wrong digest with {stream_count} streams",
-                        hasher.name()
+                        parallel_hasher.name()
                     );
                 }
             }

@@ -144,7 +144,7 @@ pub(crate) struct PartnerPlan {
     /// each intact pair, then the partner of each lost shard.
     pub sources: [usize; DATA_SHARDS],
     /// For each partner, the position of its lost shard in the list of requested shards.
-    pub output_indexes: [usize; PARITY_SHARDS],
+    pub output_positions: [usize; PARITY_SHARDS],
     /// Whether the three intact pairs are collinear, meaning that their numbers XOR to 0. If so,
     /// the basis consists of two of those numbers and the pair number of the first partner.
     /// Otherwise, the basis consists of the three intact pairs' numbers.
@@ -229,7 +229,7 @@ impl ReconstructionPlan {
         );
         Some(PartnerPlan {
             sources: source_indices,
-            output_indexes: output_positions,
+            output_positions,
             is_collinear,
             third_basis_coefficients,
             rows,
@@ -243,11 +243,11 @@ const PAIR_COUNT: usize = TOTAL_SHARDS / 2;
 /// pair numbering.
 fn pair_weights(pair_number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
-    let set_bits = BIT_WEIGHTS
+    let weights_of_set_bits = BIT_WEIGHTS
         .iter()
         .enumerate()
         .filter(|(bit, _)| pair_number >> bit & 1 == 1);
-    set_bits.fold([0, 0], |sum, (_, bit_weights)| {
+    weights_of_set_bits.fold([0, 0], |sum, (_, bit_weights)| {
         [sum[0] ^ bit_weights[0], sum[1] ^ bit_weights[1]]
     })
 }
@@ -289,13 +289,13 @@ fn syndrome_coefficients(
     inverse: &SquareMatrix,
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
-    for (position, lost_shard_index) in lost_data_indices.iter().enumerate() {
-        let coefficient = match shard_index.checked_sub(DATA_SHARDS) {
+    for (lost_shard_position, lost_shard_index) in lost_data_indices.iter().enumerate() {
+        let lost_shard_factor = match shard_index.checked_sub(DATA_SHARDS) {
             None => u8::from(*lost_shard_index == shard_index),
             Some(row) => PARITY_MATRIX[row][*lost_shard_index],
         };
         for (column, row) in parity_rows.iter().enumerate() {
-            coefficients[*row] ^= multiply(coefficient, inverse[position][column]);
+            coefficients[*row] ^= multiply(lost_shard_factor, inverse[lost_shard_position][column]);
         }
     }
     if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
@@ -323,7 +323,7 @@ fn to_source_coefficients(
 /// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
 /// parity matrix is nonsingular.
 fn invert_parity_submatrix(lost_data_indices: &[usize], parity_rows: &[usize]) -> SquareMatrix {
-    let size = lost_data_indices.len();
+    let dimension = lost_data_indices.len();
     let mut submatrix: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     let mut inverse: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
     for (row, parity_row) in parity_rows.iter().enumerate() {
@@ -332,7 +332,7 @@ fn invert_parity_submatrix(lost_data_indices: &[usize], parity_rows: &[usize]) -
         }
         inverse[row][row] = 1;
     }
-    for pivot_index in 0..size {
+    for pivot_index in 0..dimension {
         let inverse_pivot = invert(submatrix[pivot_index][pivot_index]);
         debug_assert_ne!(
             inverse_pivot, 0,
@@ -340,9 +340,9 @@ fn invert_parity_submatrix(lost_data_indices: &[usize], parity_rows: &[usize]) -
         );
         submatrix[pivot_index] = submatrix[pivot_index].map(|value| multiply(value, inverse_pivot));
         inverse[pivot_index] = inverse[pivot_index].map(|value| multiply(value, inverse_pivot));
-        for row in (0..size).filter(|row| *row != pivot_index) {
+        for row in (0..dimension).filter(|row| *row != pivot_index) {
             let factor = submatrix[row][pivot_index];
-            for column in 0..size {
+            for column in 0..dimension {
                 submatrix[row][column] ^= multiply(factor, submatrix[pivot_index][column]);
                 inverse[row][column] ^= multiply(factor, inverse[pivot_index][column]);
             }

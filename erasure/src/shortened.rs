@@ -30,7 +30,7 @@ pub fn encode_shortened(
 ) -> Result<(), CodecError> {
     let mut data = *data;
     let shard_bytes = data[0].len();
-    data[shape.data_shards()..].fill_with(|| zero_shard(shard_bytes));
+    data[shape.data_shard_count()..].fill_with(|| zero_shard(shard_bytes));
     codec.encode(&data, parity, sums)
 }
 
@@ -49,6 +49,6 @@ pub fn reconstruct_shortened(
         return Ok(());
     };
     let mut present = *present;
-    present[shape.data_shards()..DATA_SHARDS].fill_with(|| Some(zero_shard(shard_bytes)));
+    present[shape.data_shard_count()..DATA_SHARDS].fill_with(|| Some(zero_shard(shard_bytes)));
     codec.reconstruct(&present, rebuild)
 }

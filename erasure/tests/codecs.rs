@@ -50,21 +50,23 @@ fn check_rebuild(
     let present_shards = std::array::from_fn(|shard_index| {
         (lost_mask >> shard_index & 1 == 0).then_some(&stripe[shard_index][..])
     });
-    let mut buffers: Vec<Vec<u8>> = requested_indices
+    let mut output_buffers: Vec<Vec<u8>> = requested_indices
         .iter()
         .map(|_| vec![0xa5; shard_bytes + misalignment + 1])
         .collect();
-    let mut outputs: Vec<(usize, &mut [u8])> = requested_indices
+    let mut rebuild_requests: Vec<(usize, &mut [u8])> = requested_indices
         .iter()
         .copied()
         .zip(
-            buffers
+            output_buffers
                 .iter_mut()
                 .map(|buffer| &mut buffer[misalignment..misalignment + shard_bytes]),
         )
         .collect();
-    codec.reconstruct(&present_shards, &mut outputs).unwrap();
-    for (shard_index, buffer) in requested_indices.iter().zip(&buffers) {
+    codec
+        .reconstruct(&present_shards, &mut rebuild_requests)
+        .unwrap();
+    for (shard_index, buffer) in requested_indices.iter().zip(&output_buffers) {
         let codec_name = codec.name();
         assert_eq!(
             buffer[misalignment..misalignment + shard_bytes],
@@ -102,12 +104,12 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     const SHARD_BYTES: usize = 64 * 5;
     let mut pattern_count = 0;
     for shape in Shape::all() {
-        let is_stored = |shard_index: usize| !(shape.data_shards()..10).contains(&shard_index);
+        let is_stored = |shard_index: usize| !(shape.data_shard_count()..10).contains(&shard_index);
         // A shape is the number of data shards that a stripe stores. The remaining data shards are
         // omitted. Leave random bytes in them, to check that the codec ignores them.
-        let mut stripe = random_stripe(SHARD_BYTES, shape.data_shards() as u64);
+        let mut stripe = random_stripe(SHARD_BYTES, shape.data_shard_count() as u64);
         let mut expected_stripe = stripe.clone();
-        expected_stripe[shape.data_shards()..10]
+        expected_stripe[shape.data_shard_count()..10]
             .iter_mut()
             .for_each(|shard| shard.fill(0));
         ReedSolomon::new(10, 4)
@@ -117,13 +119,22 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
         stripe[10..].clone_from_slice(&expected_stripe[10..]);
         let loss_patterns: Vec<Vec<usize>> = (0..1 << 14)
             .map(lost_indices)
-            .filter(|lost| lost.len() <= 5 && lost.iter().all(|shard| is_stored(*shard)))
+            .filter(|lost| {
+                lost.len() <= 5 && lost.iter().all(|shard_index| is_stored(*shard_index))
+            })
             .collect();
         pattern_count += loss_patterns.iter().filter(|lost| lost.len() <= 4).count();
         for codec in all_codecs() {
             let mut parity = [[0xa5; SHARD_BYTES]; 4];
-            let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-            encode_shortened(&*codec, shape, &data_shards(&stripe), &mut outputs, None).unwrap();
+            let mut parity_slices = parity.each_mut().map(|shard| &mut shard[..]);
+            encode_shortened(
+                &*codec,
+                shape,
+                &data_shards(&stripe),
+                &mut parity_slices,
+                None,
+            )
+            .unwrap();
             assert_eq!(
                 parity.concat(),
                 expected_stripe[10..].concat(),
@@ -134,16 +145,21 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
                 let present_shards = std::array::from_fn(|shard_index| {
                     (!lost_shard_indices.contains(&shard_index)).then_some(&stripe[shard_index][..])
                 });
-                let mut buffers = vec![[0xa5; SHARD_BYTES]; lost_shard_indices.len()];
-                let slices = buffers.iter_mut().map(|buffer| &mut buffer[..]);
-                let mut outputs: Vec<_> = lost_shard_indices.iter().copied().zip(slices).collect();
-                let result = reconstruct_shortened(&*codec, shape, &present_shards, &mut outputs);
+                let mut output_buffers = vec![[0xa5; SHARD_BYTES]; lost_shard_indices.len()];
+                let output_slices = output_buffers.iter_mut().map(|buffer| &mut buffer[..]);
+                let mut rebuild_requests: Vec<_> = lost_shard_indices
+                    .iter()
+                    .copied()
+                    .zip(output_slices)
+                    .collect();
+                let result =
+                    reconstruct_shortened(&*codec, shape, &present_shards, &mut rebuild_requests);
                 if lost_shard_indices.len() == 5 {
                     assert!(matches!(result, Err(CodecError::TooFewShards { .. })));
                     continue;
                 }
                 result.unwrap();
-                for (shard_index, buffer) in lost_shard_indices.iter().zip(&buffers) {
+                for (shard_index, buffer) in lost_shard_indices.iter().zip(&output_buffers) {
                     assert!(
                         buffer[..] == expected_stripe[*shard_index],
                         "{} rebuilt wrong data (shape {shape}, lost shards {lost_shard_indices:?})",
@@ -165,7 +181,7 @@ fn reference_crate_reconstructs_from_our_parity() {
         let mut our_stripe = original_stripe.clone();
         our_stripe[10..].iter_mut().for_each(|shard| shard.fill(0));
         let (data, parity) = our_stripe.split_at_mut(10);
-        let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
+        let data: [&[u8]; 10] = std::array::from_fn(|shard_index| &data[shard_index][..]);
         let mut parity: Vec<&mut [u8]> = parity.iter_mut().map(|shard| &mut shard[..]).collect();
         codec
             .encode(&data, parity.as_mut_slice().try_into().unwrap(), None)
@@ -248,12 +264,12 @@ fn verified_reconstruction_handles_all_loss_patterns() {
         let checksums = stripe.each_ref().map(|shard| block_sums(shard));
         for codec in all_codecs() {
             for lost_mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
-                let mut buffers =
+                let mut output_buffers =
                     [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
                 let stale_checksums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
                 let mut shards_to_rebuild: Vec<RebuiltShard<'_>> = lost_indices(lost_mask)
                     .into_iter()
-                    .zip(&mut buffers)
+                    .zip(&mut output_buffers)
                     .map(|(index, bytes)| RebuiltShard {
                         index,
                         bytes,
@@ -288,7 +304,7 @@ fn verified_reconstruction_handles_all_loss_patterns() {
 /// If the codec reads a corrupt shard, it reports that shard and the corrupt block. A retry without
 /// that shard succeeds.
 #[test]
-fn verified_reconstruction_reports_the_bad_shard() {
+fn verified_reconstruction_reports_corrupt_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
     let original_stripe = random_stripe(shard_bytes, 23);
     let checksums = original_stripe.each_ref().map(|shard| block_sums(shard));
@@ -301,7 +317,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
             let lost_index = (bad_index + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
             let mut omitted_shard_mask = 1 << lost_index;
-            let mut bad_blocks = Vec::new();
+            let mut reported_bad_blocks = Vec::new();
             loop {
                 let mut shards_to_rebuild = [RebuiltShard {
                     index: lost_index,
@@ -314,14 +330,14 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 ) {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
-                        bad_blocks.push((index, block));
+                        reported_bad_blocks.push((index, block));
                         omitted_shard_mask |= 1 << index;
                     }
                     Err(error) => panic!("{}: {error}", codec.name()),
                 }
                 assert!(
-                    bad_blocks.len() < 2,
-                    "{} reported more than one corrupt (shard, block): {bad_blocks:?}",
+                    reported_bad_blocks.len() < 2,
+                    "{} reported more than one corrupt (shard, block): {reported_bad_blocks:?}",
                     codec.name()
                 );
             }
@@ -332,21 +348,20 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 codec.name()
             );
             assert!(
-                bad_blocks.is_empty() || bad_blocks == [(bad_index, offset / 16384)],
-                "{} reported the wrong corrupt (shard, block): {bad_blocks:?}",
+                reported_bad_blocks.is_empty()
+                    || reported_bad_blocks == [(bad_index, offset / 16384)],
+                "{} reported the wrong corrupt (shard, block): {reported_bad_blocks:?}",
                 codec.name()
             );
             // With only ten shards present, the codec has to read the corrupt shard and must report
             // it.
             let other_lost_indices: Vec<usize> = (0..14)
-                .filter(|shard| *shard != bad_index && *shard != lost_index)
+                .filter(|shard_index| *shard_index != bad_index && *shard_index != lost_index)
                 .take(3)
                 .collect();
             let omitted_shard_mask = other_lost_indices
                 .iter()
-                .fold(1 << lost_index, |omitted_shard_mask, shard| {
-                    omitted_shard_mask | 1 << shard
-                });
+                .fold(1 << lost_index, |mask, shard_index| mask | 1 << shard_index);
             let mut shards_to_rebuild = [RebuiltShard {
                 index: lost_index,
                 bytes: &mut buffer,
@@ -413,7 +428,7 @@ fn update_adjusts_parity_for_changed_shard() {
                     ]
                     .concat()
                 });
-                let mut outputs = parity_buffers
+                let mut parity_slices = parity_buffers
                     .each_mut()
                     .map(|shard| &mut shard[misalignment..misalignment + shard_bytes]);
                 codec
@@ -421,7 +436,7 @@ fn update_adjusts_parity_for_changed_shard() {
                         changed_shard_index,
                         &old_stripe[changed_shard_index],
                         &new_stripe[changed_shard_index],
-                        &mut outputs,
+                        &mut parity_slices,
                     )
                     .unwrap();
                 for (parity_index, parity_buffer) in parity_buffers.iter().enumerate() {
@@ -460,27 +475,32 @@ fn encodes_all_80_basis_vectors() {
                     None,
                 )
                 .unwrap();
-            for row in 0..4 {
-                let product_and_power = (0..8).fold(
-                    (0_u8, PARITY_MATRIX[row][input_bit_index / 8]),
-                    |(product, power), position| {
-                        let doubled = (power << 1) ^ (if power >> 7 == 1 { 0x1d } else { 0 });
+            for parity_index in 0..4 {
+                let product_and_multiple = (0..8).fold(
+                    (0_u8, PARITY_MATRIX[parity_index][input_bit_index / 8]),
+                    |(product, coefficient_multiple), bit_index| {
+                        let doubled_multiple = (coefficient_multiple << 1)
+                            ^ (if coefficient_multiple >> 7 == 1 {
+                                0x1d
+                            } else {
+                                0
+                            });
                         (
-                            if position == input_bit_index % 8 {
-                                power
+                            if bit_index == input_bit_index % 8 {
+                                coefficient_multiple
                             } else {
                                 product
                             },
-                            doubled,
+                            doubled_multiple,
                         )
                     },
                 );
                 let mut expected_parity = [0; 64];
-                expected_parity[input_bit_index % 64] = product_and_power.0;
+                expected_parity[input_bit_index % 64] = product_and_multiple.0;
                 assert_eq!(
-                    parity[row],
+                    parity[parity_index],
                     expected_parity,
-                    "{} computed wrong parity shard {row} for input bit {input_bit_index}",
+                    "{} computed wrong parity shard {parity_index} for input bit {input_bit_index}",
                     codec.name()
                 );
             }
@@ -497,21 +517,21 @@ fn check_encode(
     with_checksums: bool,
 ) {
     let shard_bytes = stripe[0].len();
-    let mut buffers =
+    let mut shard_buffers =
         misalignments.map(|misalignment| vec![0x5a; shard_bytes + misalignment + 63 + 9]);
     let start_offsets: [usize; 14] = std::array::from_fn(|shard_index| {
-        buffers[shard_index].as_ptr().align_offset(64) + misalignments[shard_index]
+        shard_buffers[shard_index].as_ptr().align_offset(64) + misalignments[shard_index]
     });
     for (shard_index, start_offset) in start_offsets.iter().enumerate().take(10) {
-        buffers[shard_index][*start_offset..start_offset + shard_bytes]
+        shard_buffers[shard_index][*start_offset..start_offset + shard_bytes]
             .copy_from_slice(&stripe[shard_index]);
     }
-    let mut slices = buffers
+    let mut shard_slices = shard_buffers
         .iter_mut()
         .zip(start_offsets)
         .map(|(buffer, start_offset)| &mut buffer[start_offset..start_offset + shard_bytes]);
-    let data: [&[u8]; 10] = std::array::from_fn(|_| &*slices.next().unwrap());
-    let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| slices.next().unwrap());
+    let data: [&[u8]; 10] = std::array::from_fn(|_| &*shard_slices.next().unwrap());
+    let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| shard_slices.next().unwrap());
     let mut checksums: [BlockSums; 14] =
         std::array::from_fn(|_| BlockSums::try_from(&[1, 2, 3][..]).unwrap());
     codec
@@ -519,13 +539,13 @@ fn check_encode(
         .unwrap();
     for (shard_index, start_offset) in start_offsets.iter().enumerate() {
         assert_eq!(
-            buffers[shard_index][*start_offset..start_offset + shard_bytes],
+            shard_buffers[shard_index][*start_offset..start_offset + shard_bytes],
             stripe[shard_index],
             "{}: shard {shard_index} is wrong after encoding",
             codec.name()
         );
         assert!(
-            buffers[shard_index][start_offset + shard_bytes..]
+            shard_buffers[shard_index][start_offset + shard_bytes..]
                 .iter()
                 .all(|byte| *byte == 0x5a)
         );
@@ -642,8 +662,9 @@ fn invalid_calls_return_specific_errors() {
         data[7] = &data[7][..64];
         assert_eq!(encode(data), Err(unequal_shards_error(7, 64, 128)));
 
-        let present_shards: [Option<&[u8]>; 14] =
-            std::array::from_fn(|shard| (shard > 3).then_some(&original_stripe[shard][..]));
+        let present_shards: [Option<&[u8]>; 14] = std::array::from_fn(|shard_index| {
+            (shard_index > 3).then_some(&original_stripe[shard_index][..])
+        });
         let mut second_output = [0; 128];
         let mut reconstruct = |present, requested_index| {
             codec.reconstruct(&present, &mut [(requested_index, &mut output[..])])
@@ -668,9 +689,9 @@ fn invalid_calls_return_specific_errors() {
             Err(CodecError::NotMissing { index: 4 })
         );
         assert!(!CodecError::NotMissing { index: 4 }.is_retryable());
-        let mut duplicate_outputs = [(2, &mut output[..]), (2, &mut second_output[..])];
+        let mut duplicate_rebuild_requests = [(2, &mut output[..]), (2, &mut second_output[..])];
         assert_eq!(
-            codec.reconstruct(&present_shards, &mut duplicate_outputs),
+            codec.reconstruct(&present_shards, &mut duplicate_rebuild_requests),
             Err(CodecError::AskedTwice { index: 2 })
         );
 

@@ -13,10 +13,10 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPa
 use tenfour_ops::NotReady;
 use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
-use tenfour_ops::replication::DestinationCheck;
+use tenfour_ops::replication::DestinationValidator;
 use tenfour_ops::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, OpenObject, PutResult,
-    ReadError, ReadRange, Source, WriteDestination, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, ObjectSource, OpenObject,
+    PutResult, ReadError, ReadRange, WriteDestination, WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, CommandBuilder, GroupSelector, OpError, QueryBuilder};
 use tenfour_outbound::events::EventTargets;
@@ -26,7 +26,7 @@ use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
 #[async_trait::async_trait]
 impl Backend for Gateway {
-    fn memory_bytes(&self) -> usize {
+    fn free_memory_bytes(&self) -> usize {
         self.free_bytes()
     }
 
@@ -39,7 +39,7 @@ impl Backend for Gateway {
     }
 
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
-        let (metadata, gateway_name) = (self.metadata(), self.shared.name.as_str());
+        let (metadata, gateway_name) = (self.metadata(), self.state.name.as_str());
         Some(AdminHandles {
             metadata,
             gateway_name,
@@ -48,26 +48,30 @@ impl Backend for Gateway {
     }
 
     fn event_targets(&self) -> Arc<EventTargets> {
-        self.shared.event_targets.clone()
+        self.state.event_targets.clone()
     }
 
-    fn replication_destination_check(&self) -> Option<Arc<dyn DestinationCheck>> {
+    fn replication_destination_check(&self) -> Option<Arc<dyn DestinationValidator>> {
         Some(Arc::new(DestinationChecker {
             metadata: self.metadata().clone(),
-            keys: self.shared.key_manager.clone(),
+            key_manager: self.state.key_manager.clone(),
         }))
     }
 
     fn keys(&self) -> Arc<KeyManager> {
-        self.shared.key_manager.clone()
+        self.state.key_manager.clone()
     }
 
     fn direct_read_settings(&self) -> DirectReadSettings {
-        self.shared.direct_reads
+        self.state.direct_reads
     }
 
-    fn issue_ticket(&self, session_id: u64, expires_s: u64) -> Option<DirectReadTicket> {
-        let cluster_key = self.shared.cluster_key.expose_secret();
+    fn issue_direct_read_ticket(
+        &self,
+        session_id: u64,
+        expires_s: u64,
+    ) -> Option<DirectReadTicket> {
+        let cluster_key = self.state.cluster_key.expose_secret();
         Some(DirectReadTicket::issue(cluster_key, session_id, expires_s))
     }
 
@@ -120,7 +124,7 @@ impl Backend for Gateway {
         &self,
         authorizer: &dyn Authorize,
         destination: WriteDestination,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<PutResult, WriteError> {
         self.check_quotas(authorizer, &destination, source.size())
             .await?;
@@ -141,7 +145,7 @@ impl Backend for Gateway {
                 && matches!(result, Err(ReadError::NoSuchKey | ReadError::NoSuchVersion))
                 && let Some(import) = self.import_for_request(authorizer)?
             {
-                match Box::pin(import.read(key, version, range)).await? {
+                match Box::pin(import.read_from_source(key, version, range)).await? {
                     Some(object) => return Ok(object),
                     None => may_read_import_source = false,
                 }
@@ -161,14 +165,14 @@ impl Backend for Gateway {
             // The bucket is being imported from another store, so a missing key may still exist
             // there. Report such keys as not looked up. The caller then reads each one separately,
             // and that read also checks the other store.
-            for object in &mut lookup.objects {
+            for object in &mut lookup.open_results {
                 object.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
             }
         }
         Ok(lookup)
     }
 
-    async fn fetch_imported(
+    async fn ensure_version_imported(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
@@ -180,7 +184,10 @@ impl Backend for Gateway {
         }
     }
 
-    async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
+    async fn prefetch_bodies(
+        &self,
+        bodies: Vec<&mut Box<dyn BodyStream>>,
+    ) -> Vec<Result<(), ReadError>> {
         Gateway::prefetch(self, bodies).await
     }
 
@@ -200,11 +207,11 @@ impl Backend for Gateway {
         build_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError> {
         let build_group_and_query = |bucket: &AuthorizedBucket| {
-            let group_selector = match group_selector {
+            let group_id = match group_selector {
                 GroupSelector::ForKey(key) => self.metadata().group_of(bucket.id, key),
-                GroupSelector::Id(group_selector) => group_selector,
+                GroupSelector::Id(group_id) => group_id,
             };
-            (group_selector, build_query(bucket))
+            (group_id, build_query(bucket))
         };
         let response = self.query_group(authorizer, build_group_and_query).await?;
         if matches!(response, IndexResponse::ObjectParts(None))
@@ -217,11 +224,11 @@ impl Backend for Gateway {
     }
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
-        match self.import(request.bucket) {
+        match self.import_for_bucket(request.bucket) {
             Some(import) => Ok(Box::pin(import.list(request))
                 .await
                 .map_err(AccessError::from)?),
-            None => Ok(self.metadata().list(request).await?),
+            None => Ok(self.metadata().list_objects(request).await?),
         }
     }
 
@@ -229,7 +236,7 @@ impl Backend for Gateway {
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError> {
-        match self.import(request.bucket) {
+        match self.import_for_bucket(request.bucket) {
             Some(import) => Ok(Box::pin(import.list_versions(request))
                 .await
                 .map_err(AccessError::from)?),
@@ -249,11 +256,11 @@ impl Backend for Gateway {
     }
 
     fn lifecycle_day(&self) -> Duration {
-        self.shared.lifecycle_day_length
+        self.state.lifecycle_day_length
     }
 
     fn encryption_settings(&self) -> EncryptionSettings {
-        self.shared.encryption
+        self.state.encryption
     }
 }
 

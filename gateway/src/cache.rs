@@ -10,7 +10,7 @@
 //! [`PagedExtent`]). A page's checksums are verified just before the page is sent. Sending then
 //! copies data that is still in the CPU cache.
 //!
-//! Two mechanisms make the cache scan-resistant. The [`Doorkeeper`] admits a range only on its
+//! Two mechanisms make the cache scan-resistant. The [`AdmissionFilter`] admits a range only on its
 //! second read, and the `quick_cache` crate evicts entries with hits last.
 //!
 //! The cache does not use RDMA-registered memory, so that it never competes with requests for
@@ -44,10 +44,10 @@ const BYTES_PER_TABLE_PARTITION: usize = 64 * PAGE_BYTES;
 const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
-/// Sizes the [`Doorkeeper`]: it remembers `capacity / BYTES_PER_DOORKEEPER_ENTRY` ranges, but at
-/// least [`DOORKEEPER_ENTRIES_MIN`].
-const BYTES_PER_DOORKEEPER_ENTRY: usize = 64 << 10;
-const DOORKEEPER_ENTRIES_MIN: usize = 1 << 16;
+/// Sizes the [`AdmissionFilter`]: it remembers `capacity / BYTES_PER_FILTER_ENTRY` ranges, but at
+/// least [`FILTER_ENTRIES_MIN`].
+const BYTES_PER_FILTER_ENTRY: usize = 64 << 10;
+const FILTER_ENTRIES_MIN: usize = 1 << 16;
 
 /// This hasher has no random seed. Clients still cannot cause hash collisions, because they cannot
 /// choose stripe ids.
@@ -88,16 +88,16 @@ impl PagedExtent {
         let page_starts = (range.start - offset_in_page..range.end).step_by(PAGE_BYTES);
         page_starts.map(move |start| {
             let end = (start + PAGE_BYTES).min(self.extent.end as usize);
-            let overlap = to_key(start.max(range.start), end.min(range.end));
-            (to_key(start, end), overlap)
+            let range_in_page = to_key(start.max(range.start), end.min(range.end));
+            (to_key(start, end), range_in_page)
         })
     }
 }
 
 pub(crate) struct ReadCache {
     /// `None` if the cache is disabled.
-    table: Option<Table<StripeRange, Entry, ByteWeighter, RangeHasher>>,
-    doorkeeper: Doorkeeper,
+    table: Option<Table<StripeRange, CacheEntry, ByteWeighter, RangeHasher>>,
+    admission_filter: AdmissionFilter,
     counters: Arc<GatewayCounters>,
     /// Size of all live entries, including evicted ones that are still being sent. May briefly
     /// exceed `capacity_bytes`, because a new entry's size is added before the capacity is checked.
@@ -106,17 +106,17 @@ pub(crate) struct ReadCache {
 }
 
 #[derive(Clone)]
-struct Entry {
+struct CacheEntry {
     bytes: Bytes,
     /// One checksum per block of [`CRC_BLOCK_BYTES`].
-    checksums: Arc<[u64]>,
+    block_checksums: Arc<[u64]>,
 }
 
 #[derive(Clone)]
 struct ByteWeighter;
 
-impl Weighter<StripeRange, Entry> for ByteWeighter {
-    fn weight(&self, _: &StripeRange, entry: &Entry) -> u64 {
+impl Weighter<StripeRange, CacheEntry> for ByteWeighter {
+    fn weight(&self, _: &StripeRange, entry: &CacheEntry) -> u64 {
         (entry.bytes.len() + ENTRY_OVERHEAD_BYTES) as u64
     }
 }
@@ -143,14 +143,14 @@ impl ReadCache {
                 Default::default(),
             )
         });
-        let doorkeeper = Doorkeeper::new(if table.is_some() {
-            (capacity_bytes / BYTES_PER_DOORKEEPER_ENTRY).max(DOORKEEPER_ENTRIES_MIN)
+        let admission_filter = AdmissionFilter::new(if table.is_some() {
+            (capacity_bytes / BYTES_PER_FILTER_ENTRY).max(FILTER_ENTRIES_MIN)
         } else {
             0
         });
         Self {
             table,
-            doorkeeper,
+            admission_filter,
             counters,
             used_bytes: Arc::default(),
             capacity_bytes: capacity_bytes as u64,
@@ -164,8 +164,8 @@ impl ReadCache {
         range: Range<usize>,
     ) -> Option<Bytes> {
         let end = range.end;
-        let (page, overlap) = paged_extent.split_at_pages(range).next()?;
-        (overlap.end as usize == end).then(|| self.get(page, overlap))?
+        let (page, range_in_page) = paged_extent.split_at_pages(range).next()?;
+        (range_in_page.end as usize == end).then(|| self.get(page, range_in_page))?
     }
 
     /// Returns the index of the first cached page among those that `range` overlaps, or `None` if
@@ -178,7 +178,9 @@ impl ReadCache {
         let table = self.table.as_ref()?;
         paged_extent
             .split_at_pages(range)
-            .position(|(page, overlap)| table.contains_key(&page) || table.contains_key(&overlap))
+            .position(|(page, range_in_page)| {
+                table.contains_key(&page) || table.contains_key(&range_in_page)
+            })
     }
 
     /// Offers freshly read data for caching, one page at a time. `chunks`, concatenated, hold the
@@ -192,14 +194,14 @@ impl ReadCache {
         if self.table.is_none() {
             return;
         }
-        let (mut chunks, mut chunk) = (chunks.iter(), &[][..]);
+        let (mut remaining_chunks, mut chunk) = (chunks.iter(), &[][..]);
         let mut page_slices = Vec::new();
-        for (_, overlap) in paged_extent.split_at_pages(range) {
-            let mut remaining_bytes = (overlap.end - overlap.start) as usize;
+        for (_, range_in_page) in paged_extent.split_at_pages(range) {
+            let mut remaining_bytes = (range_in_page.end - range_in_page.start) as usize;
             page_slices.clear();
             while remaining_bytes > 0 {
                 if chunk.is_empty() {
-                    let Some(next_chunk) = chunks.next() else {
+                    let Some(next_chunk) = remaining_chunks.next() else {
                         return;
                     };
                     chunk = next_chunk;
@@ -208,7 +210,7 @@ impl ReadCache {
                 page_slices.push(head);
                 (chunk, remaining_bytes) = (tail, remaining_bytes - head.len());
             }
-            self.offer(overlap, &page_slices);
+            self.offer_range(range_in_page, &page_slices);
         }
     }
 
@@ -243,14 +245,14 @@ impl ReadCache {
 
     /// Counts a cache miss for `range`, and caches the range if this is its second recent read.
     /// `slices`, concatenated, hold the range's bytes, which the caller has just read and verified.
-    fn offer(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
+    fn offer_range(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
         // The `contains_key` check avoids most duplicate copies when several requests read the same
         // range at once.
         if len > PAGE_BYTES
-            || !self.doorkeeper.check_and_insert(&range)
+            || !self.admission_filter.check_and_insert(&range)
             || table.contains_key(&range)
         {
             return;
@@ -266,7 +268,7 @@ impl ReadCache {
 
     /// Copies the concatenation of `slices` into a new entry, and verifies the copy. Returns `None`
     /// if the cache is full or the copy's checksum does not match.
-    fn copy_to_entry(&self, len: usize, slices: &[impl AsRef<[u8]>]) -> Option<Entry> {
+    fn copy_to_entry(&self, len: usize, slices: &[impl AsRef<[u8]>]) -> Option<CacheEntry> {
         let charged_bytes = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
@@ -291,14 +293,14 @@ impl ReadCache {
             bytes: buffer,
             _charge: charge,
         });
-        is_verified.then(|| Entry {
+        is_verified.then(|| CacheEntry {
             bytes,
-            checksums: block_checksums,
+            block_checksums,
         })
     }
 }
 
-impl Entry {
+impl CacheEntry {
     /// Whether the blocks that cover `range` still match their checksums.
     fn is_intact(&self, range: &Range<usize>) -> bool {
         let first_block_index = range.start / CRC_BLOCK_BYTES;
@@ -307,8 +309,9 @@ impl Entry {
             .next_multiple_of(CRC_BLOCK_BYTES)
             .min(self.bytes.len());
         let blocks = self.bytes.get(first_block_index * CRC_BLOCK_BYTES..end);
-        blocks
-            .is_some_and(|blocks| verify_blocks(blocks, first_block_index, &self.checksums).is_ok())
+        blocks.is_some_and(|blocks| {
+            verify_blocks(blocks, first_block_index, &self.block_checksums).is_ok()
+        })
     }
 }
 
@@ -342,13 +345,13 @@ impl Drop for MemoryCharge {
 /// which typically takes tens of thousands of reads. One range per slot would not be enough: two
 /// colliding ranges that are read alternately would keep replacing each other, and never be
 /// admitted. Repeated passes over a training data set read in that pattern.
-struct Doorkeeper {
+struct AdmissionFilter {
     hasher: RangeHasher,
     /// Each slot holds the 32-bit hash tags of two ranges.
     slots: Box<[AtomicU64]>,
 }
 
-impl Doorkeeper {
+impl AdmissionFilter {
     fn new(range_count: usize) -> Self {
         Self {
             hasher: RangeHasher::default(),
@@ -387,13 +390,13 @@ mod tests {
     }
 
     fn stripe_range(stripe_counter: u64, range: Range<usize>) -> StripeRange {
-        let stripe = StripeId {
+        let stripe_id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
             counter: stripe_counter,
         };
         StripeRange {
-            stripe_id: stripe,
+            stripe_id,
             parity_digest: Digest([7; _]),
             start: range.start as u32,
             end: range.end as u32,
@@ -419,7 +422,7 @@ mod tests {
                 true
             }
             None => {
-                cache.offer(
+                cache.offer_range(
                     range,
                     &[bytes.slice(..length / 3), bytes.slice(length / 3..)],
                 );
@@ -429,16 +432,16 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_share_a_doorkeeper_slot_are_admitted() {
-        let doorkeeper = Doorkeeper::new(2);
-        let stripe = StripeId {
+    fn ranges_that_share_a_filter_slot_are_admitted() {
+        let admission_filter = AdmissionFilter::new(2);
+        let stripe_id = StripeId {
             meta_group: tenfour_types::MetaGroupId(1),
             lease: tenfour_types::LeaseId(2),
             counter: 3,
         };
         let record_read = |start| {
-            doorkeeper.check_and_insert(&StripeRange {
-                stripe_id: stripe,
+            admission_filter.check_and_insert(&StripeRange {
+                stripe_id,
                 parity_digest: Digest([0; _]),
                 start,
                 end: 9,
@@ -494,12 +497,12 @@ mod tests {
         let (extent, requested_range) = (stripe_range(1, 0..10 << 20), stripe_range(1, 5000..9000));
         for _ in 0..2 {
             assert_eq!(cache.get(extent, requested_range), None);
-            cache.offer(requested_range, &[test_data(3, 4000)]);
+            cache.offer_range(requested_range, &[test_data(3, 4000)]);
         }
         assert_eq!(cache.get(extent, requested_range), Some(test_data(3, 4000)));
         let oversized_range = stripe_range(2, 0..PAGE_BYTES + 1);
         for _ in 0..3 {
-            cache.offer(oversized_range, &[test_data(1, PAGE_BYTES + 1)]);
+            cache.offer_range(oversized_range, &[test_data(1, PAGE_BYTES + 1)]);
             assert_eq!(cache.get(oversized_range, oversized_range), None);
         }
     }
@@ -524,14 +527,14 @@ mod tests {
             cache.offer_pages(paged_extent, range.clone(), &chunks);
         }
         let (second_page_start, third_page_start) = (700 + PAGE_BYTES, 700 + 2 * PAGE_BYTES);
-        for part in [
+        for subrange in [
             5000..second_page_start,
             second_page_start + 3..third_page_start,
             third_page_start..range.end,
         ] {
             assert_eq!(
-                cache.get_within_page(paged_extent, part.clone()),
-                Some(stripe_data.slice(part))
+                cache.get_within_page(paged_extent, subrange.clone()),
+                Some(stripe_data.slice(subrange))
             );
         }
         assert_eq!(
@@ -549,15 +552,15 @@ mod tests {
     fn corrupted_entries_are_not_served() {
         let cache = new_cache(8 << 20);
         let (range, bytes) = (stripe_range(1, 0..40_000), test_data(1, 40_000));
-        cache.offer(range, std::slice::from_ref(&bytes));
-        cache.offer(range, std::slice::from_ref(&bytes));
+        cache.offer_range(range, std::slice::from_ref(&bytes));
+        cache.offer_range(range, std::slice::from_ref(&bytes));
         let table = cache.table.as_ref().unwrap();
         let entry = table.get(&range).unwrap();
         let mut corrupted_bytes = entry.bytes.to_vec();
         corrupted_bytes[20_000] ^= 4;
         table.insert(
             range,
-            Entry {
+            CacheEntry {
                 bytes: corrupted_bytes.into(),
                 ..entry
             },
@@ -588,7 +591,7 @@ mod tests {
         let cache = new_cache(8 << 20);
         let range = stripe_range(1, 0..1000);
         for _ in 0..3 {
-            cache.offer(range, &[test_data(1, 999)]);
+            cache.offer_range(range, &[test_data(1, 999)]);
             assert_eq!(cache.get(range, range), None);
         }
         assert_eq!(cache.used_bytes.load(Ordering::Relaxed), 0);
@@ -597,19 +600,19 @@ mod tests {
     #[test]
     fn scan_does_not_evict_hot_entries() {
         let cache = new_cache(4 << 20);
-        let hot_object_ids = 0..200;
+        let hot_stripe_counters = 0..200;
         for _ in 0..4 {
-            hot_object_ids.clone().for_each(|object_id| {
-                read_through(&cache, object_id, 4 * KIB);
+            hot_stripe_counters.clone().for_each(|stripe_counter| {
+                read_through(&cache, stripe_counter, 4 * KIB);
             });
         }
         // Scan ten times the capacity, reading every object twice in quick succession.
-        for object_id in 1000..11_000 {
-            read_through(&cache, object_id, 4 * KIB);
-            read_through(&cache, object_id, 4 * KIB);
+        for stripe_counter in 1000..11_000 {
+            read_through(&cache, stripe_counter, 4 * KIB);
+            read_through(&cache, stripe_counter, 4 * KIB);
         }
-        let hit_count = hot_object_ids
-            .filter(|object_id| read_through(&cache, *object_id, 4 * KIB))
+        let hit_count = hot_stripe_counters
+            .filter(|stripe_counter| read_through(&cache, *stripe_counter, 4 * KIB))
             .count();
         assert!(
             hit_count > 180,
@@ -621,10 +624,10 @@ mod tests {
     fn evicted_entries_use_capacity_until_released() {
         let cache = new_cache(4 << 20);
         let mut held_entries = Vec::new();
-        for object_id in 0..64 {
-            read_through(&cache, object_id, 256 * KIB);
-            read_through(&cache, object_id, 256 * KIB);
-            let full_range = stripe_range(object_id, 0..256 * KIB);
+        for stripe_counter in 0..64 {
+            read_through(&cache, stripe_counter, 256 * KIB);
+            read_through(&cache, stripe_counter, 256 * KIB);
+            let full_range = stripe_range(stripe_counter, 0..256 * KIB);
             held_entries.extend(cache.get(full_range, full_range));
             assert!(cache.used_bytes.load(Ordering::Relaxed) <= 4 << 20);
         }
@@ -648,9 +651,9 @@ mod tests {
     #[test]
     fn small_full_cache_admits_whole_pages() {
         let cache = new_cache(8 << 20);
-        for object in 0..9 {
-            let hits = [(); 3].map(|()| read_through(&cache, object, PAGE_BYTES));
-            assert_eq!(hits, [false, false, true], "object {object}");
+        for stripe_counter in 0..9 {
+            let hits = [(); 3].map(|()| read_through(&cache, stripe_counter, PAGE_BYTES));
+            assert_eq!(hits, [false, false, true], "object {stripe_counter}");
         }
     }
 }

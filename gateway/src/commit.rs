@@ -150,7 +150,7 @@ impl Gateway {
         // the command runs. Either its versions are imported, or a tombstone prevents their later
         // import. This variable holds the configuration version under which the key was last
         // prepared.
-        let mut import_prepared_version = None;
+        let mut import_prepared_config_version = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
@@ -158,7 +158,7 @@ impl Gateway {
             let command_ticket = self.lease().allocate_command();
             let command_id = command_ticket.id();
             let command = make_command(&authorization.bucket, command_id);
-            if import_prepared_version != Some(authorization.config_version)
+            if import_prepared_config_version != Some(authorization.config_version)
                 && let Some(prerequisite) = ImportPrerequisite::for_command(&command)
                 && authorization
                     .bucket
@@ -167,11 +167,13 @@ impl Gateway {
                     .contains_key(TOMBSTONES_DOCUMENT)
             {
                 command_ticket.abandon();
-                if let Some(import) = self.import(authorization.bucket.id) {
+                if let Some(import) = self.import_for_bucket(authorization.bucket.id) {
                     Box::pin(import.satisfy_prerequisite(key, prerequisite)).await?;
                 }
-                prerequisite.add_tombstone(self, authorizer, key).await?;
-                import_prepared_version = Some(authorization.config_version);
+                prerequisite
+                    .add_tombstone_if_needed(self, authorizer, key)
+                    .await?;
+                import_prepared_config_version = Some(authorization.config_version);
                 continue;
             }
             let command = replication::apply_replication_rules(
@@ -182,7 +184,7 @@ impl Gateway {
             let group_id = self.metadata().group_of(authorization.bucket.id, key);
             let envelope = Envelope {
                 id: command_id,
-                config: authorization.config_version,
+                config_version: authorization.config_version,
                 command,
             };
             let bucket_and_key = (authorization.bucket.id, key.clone());
@@ -191,9 +193,9 @@ impl Gateway {
                 group_id,
                 bucket_and_key,
                 command_ticket,
-                stripes: stripe_tickets,
+                stripe_tickets,
             };
-            match pending_command.execute(envelope).await {
+            match pending_command.send_in_own_task(envelope).await {
                 (Ok(success), _) => return Ok((command_id, success)),
                 (
                     Err(CommitError::Rejected(IndexRejection::StaleConfig { current })),
@@ -253,16 +255,19 @@ impl Gateway {
                 .query(&self.lease(), group_id, query)
                 .await;
             let (response, read_ticket) = result.map_err(to_query_error)?;
-            if response.config <= authorization.config_version || is_planted(Bug::StalePermissions)
+            if response.config_version <= authorization.config_version
+                || is_planted(Bug::StalePermissions)
             {
                 return Ok((authorization, response, read_ticket));
             }
             let bucket_id = authorization.bucket.id;
-            authorization = self.reauthorize(authorizer, response.config).await?;
+            authorization = self
+                .reauthorize(authorizer, response.config_version)
+                .await?;
             // The query used the bucket id, so the response is still valid unless the bucket was
             // recreated.
             if authorization.bucket.id == bucket_id
-                && response.config <= authorization.config_version
+                && response.config_version <= authorization.config_version
             {
                 return Ok((authorization, response, read_ticket));
             }
@@ -308,7 +313,7 @@ fn check_authorization(
     Ok(Authorization {
         config_version: config.version,
         bucket: AuthorizedBucket::new(authorizer.check(config)?, config)
-            .for_request(authorizer, config),
+            .with_requester_details(authorizer, config),
     })
 }
 
@@ -318,13 +323,13 @@ struct PendingCommand {
     group_id: MetaGroupId,
     bucket_and_key: (BucketId, ObjectKey),
     command_ticket: CommandTicket,
-    stripes: Vec<StripeTicket>,
+    stripe_tickets: Vec<StripeTicket>,
 }
 
 impl PendingCommand {
     /// Runs the command in its own task. If the command is rejected for a reason that allows a
     /// retry, also returns the stripe tickets for the next attempt.
-    async fn execute(
+    async fn send_in_own_task(
         self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexSuccess, CommitError>, Vec<StripeTicket>) {
@@ -340,14 +345,14 @@ impl PendingCommand {
         mut self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexSuccess, CommitError>, Vec<StripeTicket>) {
-        self.stripes
+        self.stripe_tickets
             .iter_mut()
             .for_each(StripeTicket::mark_commit_sent);
         let gateway = &self.gateway;
         let commit_future = gateway
             .counters()
             .commit
-            .measure(gateway.metadata().commit(self.group_id, envelope));
+            .time_future(gateway.metadata().commit(self.group_id, envelope));
         let reply = if failpoints::is_armed(failpoints::COMMITTING) {
             run_with_failpoint(commit_future).await
         } else {
@@ -364,7 +369,7 @@ impl PendingCommand {
         match reply {
             Ok(Ok(success)) => {
                 self.command_ticket.mark_decided();
-                self.stripes
+                self.stripe_tickets
                     .into_iter()
                     .for_each(StripeTicket::mark_committed);
                 (Ok(success), Vec::new())
@@ -373,7 +378,7 @@ impl PendingCommand {
             // than once, and an earlier send may have been applied before the lease ended.
             Ok(Err(IndexRejection::LeaseEnded)) => {
                 self.gateway
-                    .shared
+                    .state
                     .replace_ended_lease(self.command_ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
@@ -384,14 +389,16 @@ impl PendingCommand {
                 // Mark the stripe tickets here, because the caller may have been cancelled. The
                 // caller can reuse the marked tickets for a retry. If it drops them instead, their
                 // stripes are abandoned.
-                self.stripes
+                self.stripe_tickets
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
-                (Err(CommitError::Rejected(rejection)), self.stripes)
+                (Err(CommitError::Rejected(rejection)), self.stripe_tickets)
             }
             Ok(Err(rejection)) => {
                 self.command_ticket.mark_decided();
-                self.stripes.into_iter().for_each(StripeTicket::abandon);
+                self.stripe_tickets
+                    .into_iter()
+                    .for_each(StripeTicket::abandon);
                 (Err(CommitError::Rejected(rejection)), Vec::new())
             }
             Err(MetadataError::OutcomeUnknown) => {
@@ -400,7 +407,9 @@ impl PendingCommand {
             }
             Err(error) => {
                 self.command_ticket.abandon();
-                self.stripes.into_iter().for_each(StripeTicket::abandon);
+                self.stripe_tickets
+                    .into_iter()
+                    .for_each(StripeTicket::abandon);
                 (Err(CommitError::Metadata(error.to_string())), Vec::new())
             }
         }
@@ -413,10 +422,9 @@ impl PendingCommand {
     /// metadata service applies each id only once. If the original command was applied, the no-op
     /// returns its reply. Otherwise the no-op prevents the original from being applied later.
     async fn resolve_outcome(self) {
-        let (command_id, (bucket_id, key)) =
-            (self.command_ticket.id(), self.bucket_and_key.clone());
-        let command = IndexCommand::AbortUpload {
-            bucket: bucket_id,
+        let (command_id, (bucket, key)) = (self.command_ticket.id(), self.bucket_and_key.clone());
+        let no_op_command = IndexCommand::AbortUpload {
+            bucket,
             key,
             upload: UploadId(command_id),
         };
@@ -424,12 +432,12 @@ impl PendingCommand {
         // stale.
         let envelope = Envelope {
             id: command_id,
-            config: ConfigVersion(u64::MAX),
-            command,
+            config_version: ConfigVersion(u64::MAX),
+            command: no_op_command,
         };
         loop {
             sleep(RESOLVE_RETRY_INTERVAL.scaled()).await;
-            let lease = self.gateway.shared.lease.load_full();
+            let lease = self.gateway.state.lease.load_full();
             if lease.id() != command_id.lease || lease.is_ended() {
                 return;
             }

@@ -33,19 +33,19 @@ pub const COMMITTING: &str = "put.committing";
 pub const COMMITTED: &str = "put.committed";
 
 /// All failpoints, in protocol order.
-pub const NAMES: [&str; 10] = [
+pub const ALL_FAILPOINT_NAMES: [&str; 10] = [
     LEASED, RECEIVED, ENCODED, CREDITED, SENDING, SENT, DURABLE, VERIFIED, COMMITTING, COMMITTED,
 ];
 
-struct Failpoint {
+struct ArmedFailpoint {
     name: String,
     hits_left: AtomicU64,
 }
 
-static FAILPOINT: OnceLock<Option<Failpoint>> = OnceLock::new();
+static ARMED_FAILPOINT: OnceLock<Option<ArmedFailpoint>> = OnceLock::new();
 
-fn configured_failpoint() -> Option<&'static Failpoint> {
-    FAILPOINT
+fn armed_failpoint() -> Option<&'static ArmedFailpoint> {
+    ARMED_FAILPOINT
         .get_or_init(|| {
             std::env::var("TENFOUR_STOP_AT")
                 .ok()
@@ -54,9 +54,9 @@ fn configured_failpoint() -> Option<&'static Failpoint> {
         .as_ref()
 }
 
-fn parse_failpoint(text: &str) -> Failpoint {
+fn parse_failpoint(text: &str) -> ArmedFailpoint {
     let (name, hit_count) = text.rsplit_once(':').unwrap_or((text, "1"));
-    Failpoint {
+    ArmedFailpoint {
         name: name.to_owned(),
         hits_left: AtomicU64::new(hit_count.parse().unwrap_or(1).max(1)),
     }
@@ -64,13 +64,13 @@ fn parse_failpoint(text: &str) -> Failpoint {
 
 /// Returns whether `TENFOUR_STOP_AT` names this failpoint.
 pub fn is_armed(name: &str) -> bool {
-    configured_failpoint().is_some_and(|failpoint| failpoint.name == name)
+    armed_failpoint().is_some_and(|failpoint| failpoint.name == name)
 }
 
 /// Counts a hit if `TENFOUR_STOP_AT` names this failpoint. Aborts the process once the configured
 /// number of hits is reached.
 pub fn trigger(name: &str) {
-    let Some(failpoint) = configured_failpoint().filter(|failpoint| failpoint.name == name) else {
+    let Some(failpoint) = armed_failpoint().filter(|failpoint| failpoint.name == name) else {
         return;
     };
     if failpoint.hits_left.fetch_sub(1, Ordering::Relaxed) == 1 {
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn failpoints_are_disabled_by_default() {
-        assert!(NAMES.iter().all(|name| !is_armed(name)));
-        NAMES.iter().for_each(|name| trigger(name));
+        assert!(ALL_FAILPOINT_NAMES.iter().all(|name| !is_armed(name)));
+        ALL_FAILPOINT_NAMES.iter().for_each(|name| trigger(name));
     }
 }

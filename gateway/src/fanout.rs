@@ -25,7 +25,7 @@ use crate::memory::{RecordBuffer, RecordBufferGuard};
 use crate::nodes::{Credit, Inbox, NodeError, StoreAck, StoreResponse};
 use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
-use placement::{Placement, Reservation};
+use placement::{Placement, PlacementReservation};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
@@ -47,7 +47,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 /// also accepts a substitute that leaves the stripe on fewer nodes.
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
-const ATTEMPTS_MAX: usize = 8;
+const ATTEMPTS_PER_SHARD_MAX: usize = 8;
 
 /// Why a stripe could not be stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,12 +78,12 @@ impl DurableStripe {
         stripe: &AddressedStripe,
         epoch: Epoch,
         placement: &Placement,
-        acknowledged_copies: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
+        durable_copies: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
         transports: TransportSet,
     ) -> Option<Self> {
         let mut placement_overrides = Vec::new();
         for index in stripe.shape().shards() {
-            let (disk, _) = acknowledged_copies[index.get()].as_ref()?;
+            let (disk, _) = durable_copies[index.get()].as_ref()?;
             if placement.home_disks[index.get()] != *disk {
                 placement_overrides.push(PlacementOverride { index, disk: *disk });
             }
@@ -119,7 +119,7 @@ pub(crate) async fn write_stripe_shards(
     on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
     let deadline = Instant::now() + gateway_state.write_timeout;
-    let Reservation {
+    let PlacementReservation {
         map,
         placement,
         min_tolerance,
@@ -160,7 +160,7 @@ pub(crate) async fn write_stripe_shards(
         shards_to_retry_on_home_disk: Vec::new(),
         transports: TransportSet::default(),
     };
-    fanout.post_initial_attempts(credits);
+    fanout.send_initial_attempts(credits);
     failpoints::trigger(failpoints::SENT);
     let write_result = fanout
         .wait_until_durable(deadline)
@@ -178,15 +178,17 @@ pub(crate) async fn write_stripe_shards(
     let durable_stripe =
         DurableStripe::new(&stripe, map.epoch, &placement, &durable_copies, transports)
             .ok_or_else(|| {
-                FanoutError::Unavailable("the storage nodes did not acknowledge all shards of the stripe".to_owned())
+                FanoutError::Unavailable(
+                    "the storage nodes did not acknowledge all shards of the stripe".to_owned(),
+                )
             })?;
-    increment(&gateway_state.counters.stripes);
+    increment(&gateway_state.counters.durable_stripes);
     Ok(durable_stripe)
 }
 
 /// One attempt to write a shard to a disk.
-struct Attempt<'a> {
-    index: ShardIndex,
+struct ShardWriteAttempt<'a> {
+    shard_index: ShardIndex,
     disk: DiskId,
     /// Epoch of the cluster map used for this attempt.
     epoch: Epoch,
@@ -208,7 +210,7 @@ struct Fanout<'a> {
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
-    attempts: Vec<Attempt<'a>>,
+    attempts: Vec<ShardWriteAttempt<'a>>,
     durable_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
     /// Durable copies on a node that already holds another shard of this stripe. Such a copy is
     /// used only if the shard's initial disk fails or does not respond in time.
@@ -228,10 +230,10 @@ struct Fanout<'a> {
 
 /// A shard, the disk chosen for its next attempt, and the staging slot and buffer that the attempt
 /// needs. The last element is `None` if the slot or the buffer could not be acquired in time.
-type AcquireResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
-type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
+type SlotAndBufferResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
+type SlotAndBufferFuture<'a> = Pin<Box<dyn Future<Output = SlotAndBufferResult<'a>> + Send + 'a>>;
 /// Resolves to a newer cluster map, if there is one.
-type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
+type MapRefreshFuture<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
     /// Sends each shard that has a staging slot (a [`Credit`]).
@@ -239,13 +241,13 @@ impl<'a> Fanout<'a> {
     /// A shard has no slot if its node must store more shards than it has slots. Such a shard is
     /// queued to be sent to its home disk later. A substitute is not used, because it could put two
     /// shards on one disk and lower the stripe's failure tolerance.
-    fn post_initial_attempts(&mut self, credits: Vec<Option<Credit>>) {
+    fn send_initial_attempts(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
             let disk = self.placement.initial_disks[index.get()];
             failpoints::trigger(failpoints::SENDING);
             match (credit, self.stripe.record(index)) {
                 (Some(credit), Some(shard_record)) => {
-                    self.post_shard(index, disk, credit, shard_record, None);
+                    self.send_shard(index, disk, credit, shard_record, None);
                 }
                 _ => {
                     self.shards_to_retry_on_home_disk.push(index);
@@ -255,37 +257,37 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    fn post_shard(
+    fn send_shard(
         &mut self,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         disk: DiskId,
         credit: Credit,
         shard_record: Frozen,
         copy_buffer: Option<RecordBufferGuard<'a>>,
     ) {
         let (provider, record_bytes) = (credit.provider(), shard_record.len());
-        let post_failed = credit
+        let send_failed = credit
             .write_record(disk, shard_record, &self.inbox, self.attempts.len())
             .is_err();
-        if !post_failed {
+        if !send_failed {
             self.transports.insert(provider);
             self.gateway_state
                 .counters
-                .traffic
+                .node_traffic
                 .record_store(provider, record_bytes);
         }
-        let copy_buffer = copy_buffer.filter(|_| !post_failed);
+        let copy_buffer = copy_buffer.filter(|_| !send_failed);
         let (epoch, started_at) = (self.map.epoch, Instant::now());
-        self.attempts.push(Attempt {
-            index,
+        self.attempts.push(ShardWriteAttempt {
+            shard_index,
             disk,
             epoch,
             started_at,
-            is_finished: post_failed,
+            is_finished: send_failed,
             copy_buffer,
         });
-        if post_failed {
-            self.queue_next_attempt(index);
+        if send_failed {
+            self.queue_next_attempt(shard_index);
         }
     }
 
@@ -293,8 +295,8 @@ impl<'a> Fanout<'a> {
     /// writes on other disks.
     async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
-        let mut acquire_future: Option<AcquireFuture<'a>> = None;
-        let mut map_refresh: Option<MapRefresh<'a>> = None;
+        let mut acquire_future: Option<SlotAndBufferFuture<'a>> = None;
+        let mut map_refresh: Option<MapRefreshFuture<'a>> = None;
         let mut next_check_at = Instant::now() + self.gateway_state.nodes.store_hedge_delay();
         let shape = self.stripe.shape();
         while shape.shards().any(|index| self.is_not_durable(index)) {
@@ -311,17 +313,17 @@ impl<'a> Fanout<'a> {
                 .iter()
                 .filter(|attempt| !attempt.is_finished)
                 .count();
-            let min_response_count = if self.attempts.len() > shape.total_shards() {
+            let min_response_count = if self.attempts.len() > shape.total_shard_count() {
                 1
             } else {
                 outstanding_count
             };
             tokio::select! {
                 biased;
-                responses = inbox.take(min_response_count) => responses.into_iter().for_each(|response| self.handle_response(response)),
+                responses = inbox.wait_and_take(min_response_count) => responses.into_iter().for_each(|response| self.handle_response(response)),
                 acquire_result = await_if_some(&mut acquire_future) => {
                     acquire_future = None;
-                    self.handle_acquired(acquire_result);
+                    self.send_with_acquired_slot(acquire_result);
                 }
                 newer_map = await_if_some(&mut map_refresh) => {
                     map_refresh = None;
@@ -332,7 +334,7 @@ impl<'a> Fanout<'a> {
                         return Err(self.timeout_error());
                     }
                     inbox.take_now().into_iter().for_each(|response| self.handle_response(response));
-                    self.promote_standbys();
+                    self.accept_standby_copies();
                     self.hedge_overdue_shards();
                     next_check_at = Instant::now() + self.gateway_state.nodes.store_hedge_delay();
                 }
@@ -347,17 +349,17 @@ impl<'a> Fanout<'a> {
         };
         attempt.is_finished = true;
         attempt.copy_buffer = None;
-        let (index, disk, epoch, started_at) = (
-            attempt.index,
+        let (shard_index, disk_id, epoch, started_at) = (
+            attempt.shard_index,
             attempt.disk,
             attempt.epoch,
             attempt.started_at,
         );
         trace::record_shard_span("store shard", started_at.into_std(), || {
             let location = ShardLocation {
-                node: self.map.node_of(disk),
-                disk,
-                index,
+                node_id: self.map.node_of(disk_id),
+                disk_id,
+                shard_index,
             };
             (
                 location,
@@ -365,26 +367,28 @@ impl<'a> Fanout<'a> {
             )
         });
         match response.result {
-            Ok(ack) => self.record_durable_copy(index, disk, ack),
-            Err(NodeError::Rejected(ShardError::StaleEpoch)) => self.handle_stale_map(index, epoch),
+            Ok(ack) => self.record_durable_copy(shard_index, disk_id, ack),
+            Err(NodeError::Rejected(ShardError::StaleEpoch)) => {
+                self.handle_stale_map(shard_index, epoch);
+            }
             Err(failure) => {
                 tracing::debug!(
                     stripe = %self.stripe.id(),
-                    %index,
-                    target = %disk,
+                    index = %shard_index,
+                    target = %disk_id,
                     %failure,
                     "failed to store a shard"
                 );
-                self.failed_disks.push(disk);
+                self.failed_disks.push(disk_id);
                 if let NodeError::Rejected(error) = failure {
                     if error == ShardError::DiskFull {
                         increment(&self.gateway_state.disk_full_rejections);
                     }
-                    self.gateway_state.nodes.record_rejection(disk, error);
+                    self.gateway_state.nodes.record_rejection(disk_id, error);
                 }
-                self.promote_standbys();
-                if self.standby_copies[index.get()].is_none() {
-                    self.queue_next_attempt(index);
+                self.accept_standby_copies();
+                if self.standby_copies[shard_index.get()].is_none() {
+                    self.queue_next_attempt(shard_index);
                 }
             }
         }
@@ -393,8 +397,8 @@ impl<'a> Fanout<'a> {
     /// Records a trace span for each attempt that has no response yet. These are the likeliest
     /// cause of a slow write.
     fn trace_outstanding_attempts(&self) {
-        for Attempt {
-            index,
+        for ShardWriteAttempt {
+            shard_index,
             disk,
             started_at,
             ..
@@ -402,9 +406,9 @@ impl<'a> Fanout<'a> {
         {
             trace::record_shard_span("store shard", started_at.into_std(), || {
                 let location = ShardLocation {
-                    node: self.map.node_of(*disk),
-                    disk: *disk,
-                    index: *index,
+                    node_id: self.map.node_of(*disk),
+                    disk_id: *disk,
+                    shard_index: *shard_index,
                 };
                 (location, Some(trace::HEDGED_MESSAGE.to_owned()))
             });
@@ -417,7 +421,8 @@ impl<'a> Fanout<'a> {
     /// with another shard is therefore held as a standby at first. It is accepted only if the
     /// shard's initial disk fails, or does not respond within [`INITIAL_DISK_GRACE_PERIOD`].
     fn record_durable_copy(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
-        let is_standby = self.reduces_spread(index, disk) && self.is_initial_disk_pending(index);
+        let is_standby =
+            self.is_substitute_sharing_node(index, disk) && self.is_initial_disk_pending(index);
         let copies = if is_standby {
             &mut self.standby_copies
         } else {
@@ -430,7 +435,7 @@ impl<'a> Fanout<'a> {
 
     /// Accepts the standby copies of shards whose initial disk has failed or exceeded its grace
     /// period.
-    fn promote_standbys(&mut self) {
+    fn accept_standby_copies(&mut self) {
         for index in self.stripe.shape().shards() {
             if self.is_not_durable(index)
                 && !self.is_initial_disk_pending(index)
@@ -446,7 +451,7 @@ impl<'a> Fanout<'a> {
     }
 
     /// Whether `disk` is a substitute on the same node as another shard's initial disk.
-    fn reduces_spread(&self, index: ShardIndex, disk: DiskId) -> bool {
+    fn is_substitute_sharing_node(&self, index: ShardIndex, disk: DiskId) -> bool {
         let node = self.map.node_of(disk);
         let other_shards = self
             .placement
@@ -460,7 +465,8 @@ impl<'a> Fanout<'a> {
 
     fn is_initial_disk_pending(&self, index: ShardIndex) -> bool {
         let initial_disk_attempt = self.attempts.iter().rev().find(|attempt| {
-            attempt.index == index && attempt.disk == self.placement.initial_disks[index.get()]
+            attempt.shard_index == index
+                && attempt.disk == self.placement.initial_disks[index.get()]
         });
         initial_disk_attempt.is_some_and(|attempt| {
             !attempt.is_finished
@@ -476,7 +482,7 @@ impl<'a> Fanout<'a> {
                 .attempts
                 .iter()
                 .rev()
-                .find(|attempt| attempt.index == index);
+                .find(|attempt| attempt.shard_index == index);
             if self.is_not_durable(index)
                 && self.standby_copies[index.get()].is_none()
                 && latest_attempt.is_some_and(|attempt| {
@@ -506,7 +512,7 @@ impl<'a> Fanout<'a> {
     fn prepare_next_attempt(
         &mut self,
         deadline: Instant,
-    ) -> Result<Option<AcquireFuture<'a>>, FanoutError> {
+    ) -> Result<Option<SlotAndBufferFuture<'a>>, FanoutError> {
         while let Some(index) = self.shards_to_send.pop_front() {
             if !self.is_not_durable(index) {
                 continue;
@@ -514,9 +520,9 @@ impl<'a> Fanout<'a> {
             let has_attempt_in_flight = self
                 .attempts
                 .iter()
-                .any(|attempt| attempt.index == index && !attempt.is_finished);
+                .any(|attempt| attempt.shard_index == index && !attempt.is_finished);
             let home_disk = self.take_home_disk_retry(index);
-            let chosen_disk = if self.attempt_count(index) < ATTEMPTS_MAX {
+            let chosen_disk = if self.attempt_count(index) < ATTEMPTS_PER_SHARD_MAX {
                 home_disk.or_else(|| self.choose_substitute(index))
             } else {
                 None
@@ -545,7 +551,7 @@ impl<'a> Fanout<'a> {
         Ok(None)
     }
 
-    fn handle_acquired(&mut self, (index, disk, slot_and_buffer): AcquireResult<'a>) {
+    fn send_with_acquired_slot(&mut self, (index, disk, slot_and_buffer): SlotAndBufferResult<'a>) {
         // No slot or buffer was available in time; another disk may be faster.
         let Some((credit, mut copy_buffer)) = slot_and_buffer else {
             return self.queue_next_attempt(index);
@@ -553,15 +559,19 @@ impl<'a> Fanout<'a> {
         if !self.is_not_durable(index) {
             return;
         }
-        let copied_len =
-            self.stripe
-                .copy_record_for(index, disk, self.map.epoch, copy_buffer.bytes());
-        if let Some((guard, shard_record)) = copied_len.and_then(|bytes| copy_buffer.freeze(bytes))
+        let copied_len = self.stripe.copy_record_for_disk(
+            index,
+            disk,
+            self.map.epoch,
+            copy_buffer.as_mut_slice(),
+        );
+        if let Some((guard, shard_record)) =
+            copied_len.and_then(|record_bytes| copy_buffer.freeze(record_bytes))
         {
             if self.placement.home_disks[index.get()] != disk {
                 increment(&self.gateway_state.counters.substitute_writes);
             }
-            self.post_shard(index, disk, credit, shard_record, Some(guard));
+            self.send_shard(index, disk, credit, shard_record, Some(guard));
         }
     }
 
@@ -599,7 +609,7 @@ async fn acquire_slot_and_buffer(
     node: NodeId,
     record_bytes: usize,
     max_wait: Duration,
-) -> AcquireResult<'_> {
+) -> SlotAndBufferResult<'_> {
     let acquire_future = timeout(max_wait, async {
         // Acquire the buffer first: holding a staging slot while waiting for memory would block
         // other writes.
@@ -609,7 +619,7 @@ async fn acquire_slot_and_buffer(
             .await;
         let credit = gateway_state
             .nodes
-            .credits()
+            .credit_pool()
             .acquire_all(&[node])
             .await
             .ok()?

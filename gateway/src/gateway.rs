@@ -8,7 +8,7 @@
 use crate::cache::ReadCache;
 use crate::etag::{EtagFactory, EtagKind};
 use crate::latency::LatencyTracker;
-use crate::memory::Memory;
+use crate::memory::MemoryAllocator;
 use crate::nodes::{NodeRegistry, NodesConfig};
 use crate::pack::Packer;
 use crate::readiness::ReadinessChecker;
@@ -24,7 +24,7 @@ use std::time::Duration;
 use tenfour_erasure::Codec;
 use tenfour_kms::service::ServiceConfigError;
 use tenfour_kms::{KeyManager, KeysConfig};
-use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{Lease, Metadata, MetadataClientOptions, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::GatewayCounters;
 use tenfour_ops::direct::DirectReadSettings;
@@ -199,10 +199,10 @@ impl StartError {
 /// A handle to a running gateway. Clones refer to the same gateway.
 #[derive(Clone)]
 pub struct Gateway {
-    pub(crate) shared: Arc<GatewayState>,
+    pub(crate) state: Arc<GatewayState>,
     pub(crate) packer: Arc<Packer>,
     pub(crate) single_flight: SingleFlight,
-    readiness: Arc<ReadinessChecker>,
+    readiness_checker: Arc<ReadinessChecker>,
 }
 
 impl Gateway {
@@ -219,17 +219,17 @@ impl Gateway {
             ));
         }
         let event_targets = Arc::new(EventTargets::new(&config.events)?);
-        let metadata_config = MetadataConfig {
+        let metadata_config = MetadataClientOptions {
             timeout: config.metadata_timeout,
-            ..MetadataConfig::new(
+            ..MetadataClientOptions::new(
                 config.cluster,
                 config.cluster_key.clone(),
                 config.metadata_peers.clone(),
             )
         };
         let metadata = Metadata::connect(metadata_config).await?;
-        check_fabric_offered(config.fabric, &metadata.map())?;
-        let keys = Arc::new(KeyManager::for_cluster(
+        check_transport_offered(config.fabric, &metadata.map())?;
+        let key_manager = Arc::new(KeyManager::for_cluster(
             metadata.clone(),
             config.keys.clone(),
         )?);
@@ -240,7 +240,7 @@ impl Gateway {
         // Acquiring the lease must be the last step that can fail, because a later error would
         // leave the lease open.
         let lease = metadata.acquire_lease(&config.name).await?;
-        let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
+        let memory = MemoryAllocator::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = NodeRegistry::start(
             NodesConfig {
                 cluster_id: config.cluster,
@@ -283,7 +283,7 @@ impl Gateway {
             etag_factory,
             counters,
             event_targets,
-            key_manager: keys,
+            key_manager,
             disk_full_rejections: AtomicU64::new(0),
             write_timeout: config.write_timeout.scaled(),
             read_timeout: config.read_timeout.scaled(),
@@ -300,68 +300,68 @@ impl Gateway {
         let packer = Packer::new(gateway_state.clone(), config.memory_timeout.scaled());
         let single_flight = SingleFlight::new(gateway_state.counters.clone());
         Ok(Self {
-            shared: gateway_state,
+            state: gateway_state,
             packer,
             single_flight,
-            readiness: Arc::default(),
+            readiness_checker: Arc::default(),
         })
     }
 
     pub fn metadata(&self) -> &Metadata {
-        &self.shared.metadata
+        &self.state.metadata
     }
 
     /// Returns the gateway's lease, from which command and stripe ids are allocated. If the cluster
     /// has revoked the lease, a new one is acquired in the background. Reads that started under the
     /// old lease are then no longer protected from garbage collection.
     pub fn lease(&self) -> Arc<Lease> {
-        self.shared.lease()
+        self.state.lease()
     }
 
     /// Makes the readiness check fail, so that load balancers stop sending requests. The gateway
     /// keeps serving the requests that it receives.
     pub fn start_draining(&self) {
-        self.readiness.start_draining();
+        self.readiness_checker.start_draining();
     }
 
     /// Returns whether the gateway is draining before shutdown.
     pub fn is_draining(&self) -> bool {
-        self.readiness.is_draining()
+        self.readiness_checker.is_draining()
     }
 
     /// Returns `Ok` if the gateway can serve requests, or the reason why it cannot.
     pub async fn readiness(&self) -> Result<(), NotReady> {
-        self.readiness
-            .check(&self.shared.metadata, &self.shared.nodes)
+        self.readiness_checker
+            .check(&self.state.metadata, &self.state.nodes)
             .await
     }
 
     pub fn counters(&self) -> &GatewayCounters {
-        &self.shared.counters
+        &self.state.counters
     }
 
     /// Returns the manager that wraps and unwraps object keys.
     pub fn keys(&self) -> &KeyManager {
-        &self.shared.key_manager
+        &self.state.key_manager
     }
 
     /// Returns the number of nodes that are currently responsive.
     pub fn responsive_node_count(&self) -> usize {
-        self.shared.nodes.ready_count()
+        self.state.nodes.ready_count()
     }
 
     /// Returns the registered memory pool in which stripes are encoded.
     pub fn pool(&self) -> &Pool {
-        self.shared.memory.pool()
+        self.state.memory.pool()
     }
 
     /// Returns the unused bytes of the registered memory pool.
     pub fn free_bytes(&self) -> usize {
-        self.shared.memory.free_bytes()
+        self.state.memory.free_bytes()
     }
 
     pub fn free_staging_slot_count(&self) -> usize {
-        self.shared.nodes.credits().free_count()
+        self.state.nodes.credit_pool().free_count()
     }
 
     /// Ends the lease and closes the connections. Call only when no request is in progress.
@@ -384,7 +384,7 @@ impl Gateway {
                  shutdown; the lease ends when a gateway with the same name starts"
             );
         }
-        self.shared.nodes.stop().await;
+        self.state.nodes.stop().await;
     }
 }
 
@@ -412,7 +412,7 @@ fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
 
 /// Fails if no node offers the configured transport, rather than starting a gateway that can reach
 /// no nodes.
-fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
+fn check_transport_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
     let Fabric::Only(requested_provider) = fabric else {
         return Ok(());
     };

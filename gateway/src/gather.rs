@@ -19,7 +19,7 @@ mod rebuild;
 
 pub(crate) use many::gather_many;
 
-use crate::memory::{Flow, MemoryExhausted};
+use crate::memory::{MemoryExhausted, UserFlow};
 use crate::nodes::{FetchResponse, HealthView, Inbox, Link, NodeError};
 use crate::shared::GatewayState;
 use bytes::Bytes;
@@ -61,18 +61,18 @@ impl From<MemoryExhausted> for GatherError {
 /// future is not being polled.
 pub(crate) struct Gather {
     gateway_state: Arc<GatewayState>,
-    memory_account: Flow,
+    memory_account: UserFlow,
     map: Arc<ClusterMap>,
     health_view: HealthView,
     row: Arc<StripeRow>,
-    shards: [ShardState; TOTAL_SHARDS],
+    shard_states: [ShardState; TOTAL_SHARDS],
     failed_holders: Vec<FailedHolder>,
     /// Parity shards that are not used for reconstruction, because data rebuilt with them failed
     /// verification. One of them may have been corrupt when it was stored.
     excluded_parity_shards: Vec<ShardIndex>,
     needed_ranges: Vec<ShardRange>,
     fetched_blocks: Vec<FetchedBlocks>,
-    fetches: Vec<Fetch>,
+    fetches: Vec<SentFetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry_state: RetryState,
     /// `None` until the caller first waits for the result. The timeout starts only then, because a
@@ -82,7 +82,7 @@ pub(crate) struct Gather {
 
 /// Verified blocks of one shard.
 struct FetchedBlocks {
-    index: ShardIndex,
+    shard_index: ShardIndex,
     range: Range<usize>,
     bytes: Frozen,
 }
@@ -97,8 +97,8 @@ enum SendStatus {
     NoMemory,
 }
 
-struct Fetch {
-    index: ShardIndex,
+struct SentFetch {
+    shard_index: ShardIndex,
     disk: DiskId,
     range: Range<usize>,
     /// Epoch of the cluster map used for this request.
@@ -107,12 +107,12 @@ struct Fetch {
     is_completed: bool,
 }
 
-impl Fetch {
+impl SentFetch {
     /// Returns whether this fetch is outstanding. Comparing its range with the shard's
     /// `in_flight_range` is not enough. A failed fetch has the same range as its retry on another
     /// disk.
-    fn is_in_flight(&self, shard: &ShardState) -> bool {
-        !self.is_completed && shard.in_flight_range.as_ref() == Some(&self.range)
+    fn is_in_flight(&self, shard_state: &ShardState) -> bool {
+        !self.is_completed && shard_state.in_flight_range.as_ref() == Some(&self.range)
     }
 }
 
@@ -124,7 +124,7 @@ impl Gather {
     /// memory, or it could deadlock. If it is false, returns `None` when either is lacking.
     pub(crate) async fn start(
         gateway_state: &Arc<GatewayState>,
-        memory_account: Flow,
+        memory_account: UserFlow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
@@ -143,7 +143,7 @@ impl Gather {
             map: gateway_state.metadata.map(),
             health_view: gateway_state.nodes.view_for_reading(),
             row: row.clone(),
-            shards: plan::initial_states(geometry.shape),
+            shard_states: plan::initial_states(geometry.shape),
             failed_holders: Vec::new(),
             excluded_parity_shards: Vec::new(),
             needed_ranges: plan::needed_ranges(geometry, range),
@@ -189,11 +189,11 @@ impl Gather {
     }
 
     /// Waits for the data, and returns it in order. Cancel safe.
-    pub(crate) async fn finish(&mut self) -> Result<Vec<Bytes>, GatherError> {
+    pub(crate) async fn wait_for_data(&mut self) -> Result<Vec<Bytes>, GatherError> {
         loop {
             self.wait_for_enough_shards().await?;
-            if let Some(rebuilt_blocks) = self.rebuild()? {
-                return self.assemble(&rebuilt_blocks);
+            if let Some(rebuilt_blocks) = self.rebuild_missing_blocks()? {
+                return self.assemble_requested_bytes(&rebuilt_blocks);
             }
         }
     }
@@ -201,7 +201,7 @@ impl Gather {
     /// Waits until all needed blocks have arrived or can be reconstructed.
     async fn wait_for_enough_shards(&mut self) -> Result<(), GatherError> {
         let deadline = self.get_or_start_deadline();
-        while !plan::has_enough_shards(&self.needed_ranges, &self.shards) {
+        while !plan::has_enough_shards(&self.needed_ranges, &self.shard_states) {
             let planned_fetches = self.plan_fetches_with_retry().await?;
             match self.try_send_fetches(planned_fetches) {
                 SendStatus::AllSent => {}
@@ -211,7 +211,7 @@ impl Gather {
                     continue;
                 }
             }
-            if plan::has_enough_shards(&self.needed_ranges, &self.shards) {
+            if plan::has_enough_shards(&self.needed_ranges, &self.shard_states) {
                 break;
             }
             let hedge_delay = self.gateway_state.nodes.fetch_hedge_delay();
@@ -227,7 +227,7 @@ impl Gather {
                 |sent_at| sent_at + hedge_delay,
             );
             let wake_at = next_check_at.min(deadline);
-            let awaited_count = self
+            let timely_fetch_count = self
                 .fetches
                 .iter()
                 .filter(|fetch| self.is_outstanding_and_timely(fetch))
@@ -235,7 +235,7 @@ impl Gather {
             let inbox = self.inbox.clone();
             tokio::select! {
                 biased;
-                responses = inbox.take(awaited_count) => self.handle_responses(responses).await,
+                responses = inbox.wait_and_take(timely_fetch_count) => self.handle_responses(responses).await,
                 () = sleep_until(wake_at) => {
                     let responses = inbox.take_now();
                     self.handle_responses(responses).await;
@@ -260,7 +260,7 @@ impl Gather {
 
     /// Returns the fetches to send now, or `None` if too few shards are available.
     fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
-        match plan::plan_fetches(&self.needed_ranges, &self.shards) {
+        match plan::plan_fetches(&self.needed_ranges, &self.shard_states) {
             FetchPlan::Fetch(planned_fetches) => Some(planned_fetches),
             FetchPlan::Impossible => None,
         }
@@ -301,7 +301,9 @@ impl Gather {
         self.fetched_blocks.clear();
         self.fetches.clear();
         self.inbox = Inbox::new();
-        self.shards.iter_mut().for_each(ShardState::clear_blocks);
+        self.shard_states
+            .iter_mut()
+            .for_each(ShardState::clear_blocks);
         let planned_fetches = self.plan_fetches_with_retry().await?;
         let buffer_lengths: Vec<usize> = planned_fetches
             .iter()
@@ -331,12 +333,12 @@ impl Gather {
                 increment(&self.gateway_state.counters.read_hedges);
             }
             let Some((disk, _)) = self.next_holder(index) else {
-                self.shards[index.get()].is_failed = true;
+                self.shard_states[index.get()].is_failed = true;
                 status = SendStatus::SomeFailed;
                 continue;
             };
             match self.send_fetch(index, disk, range.clone(), buffer) {
-                Ok(()) => self.shards[index.get()].in_flight_range = Some(range),
+                Ok(()) => self.shard_states[index.get()].in_flight_range = Some(range),
                 Err(failure) => {
                     tracing::debug!(%index, %failure, "failed to send a shard fetch request to a node");
                     self.handle_fetch_failure(index, disk, failure);
@@ -349,7 +351,7 @@ impl Gather {
 
     fn send_fetch(
         &mut self,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         disk: DiskId,
         range: Range<usize>,
         buffer: Buffer,
@@ -362,12 +364,12 @@ impl Gather {
         let fetch_index = self.fetches.len();
         self.gateway_state
             .counters
-            .traffic
+            .node_traffic
             .record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
         let (sent_at, is_completed) = (Instant::now(), false);
-        self.fetches.push(Fetch {
-            index,
+        self.fetches.push(SentFetch {
+            shard_index,
             disk,
             range: range.clone(),
             epoch,
@@ -376,7 +378,7 @@ impl Gather {
         });
         let epoch_and_feature_level = (epoch, self.gateway_state.metadata.level());
         let send_result = link.send_fetch(
-            self.shard_ref(index, disk),
+            self.shard_ref(shard_index, disk),
             epoch_and_feature_level,
             range,
             buffer,
@@ -397,28 +399,32 @@ impl Gather {
     }
 
     /// Returns whether a fetch is outstanding and its shard is neither late nor failed.
-    fn is_outstanding_and_timely(&self, fetch: &Fetch) -> bool {
-        let shard = &self.shards[fetch.index.get()];
-        fetch.is_in_flight(shard) && !shard.is_late && !shard.is_failed
+    fn is_outstanding_and_timely(&self, fetch: &SentFetch) -> bool {
+        let shard_state = &self.shard_states[fetch.shard_index.get()];
+        fetch.is_in_flight(shard_state) && !shard_state.is_late && !shard_state.is_failed
     }
 
     /// Marks overdue shards as late, so that they are reconstructed from others.
     fn mark_late_shards(&mut self) {
         let hedge_delay = self.gateway_state.nodes.fetch_hedge_delay();
         for (fetch_index, fetch) in self.fetches.iter().enumerate() {
-            let shard = &mut self.shards[fetch.index.get()];
-            if fetch.is_in_flight(shard) && fetch.sent_at.elapsed() >= hedge_delay {
-                if !shard.is_late {
+            let shard_state = &mut self.shard_states[fetch.shard_index.get()];
+            if fetch.is_in_flight(shard_state) && fetch.sent_at.elapsed() >= hedge_delay {
+                if !shard_state.is_late {
                     trace::record_shard_span("fetch shard", fetch.sent_at.into_std(), || {
-                        let (node, disk, index) =
-                            (self.map.node_of(fetch.disk), fetch.disk, fetch.index);
+                        let (node_id, disk_id, shard_index) =
+                            (self.map.node_of(fetch.disk), fetch.disk, fetch.shard_index);
                         (
-                            trace::ShardLocation { node, disk, index },
+                            trace::ShardLocation {
+                                node_id,
+                                disk_id,
+                                shard_index,
+                            },
                             Some(trace::HEDGED_MESSAGE.to_owned()),
                         )
                     });
                 }
-                shard.is_late = true;
+                shard_state.is_late = true;
                 if is_planted(Bug::BufferReuse) {
                     let node = self.map.node_of(fetch.disk);
                     let link = node.and_then(|node| self.gateway_state.nodes.link_or_wake(node));
@@ -434,9 +440,9 @@ impl Gather {
                 continue;
             };
             fetch.is_completed = true;
-            let Fetch {
-                index,
-                disk,
+            let SentFetch {
+                shard_index,
+                disk: disk_id,
                 ref range,
                 epoch,
                 sent_at,
@@ -445,21 +451,21 @@ impl Gather {
             let range = range.clone();
             trace::record_shard_span("fetch shard", sent_at.into_std(), || {
                 let location = trace::ShardLocation {
-                    node: self.map.node_of(disk),
-                    disk,
-                    index,
+                    node_id: self.map.node_of(disk_id),
+                    disk_id,
+                    shard_index,
                 };
                 (location, result.as_ref().err().map(ToString::to_string))
             });
             let verify_result = match result {
                 Ok((grant, checksum_table)) => {
                     let verify_result = self
-                        .seal_and_verify(index, &range, grant, &checksum_table)
+                        .seal_and_verify(shard_index, &range, grant, &checksum_table)
                         .await;
-                    if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk)) {
+                    if let (Err(_), Some(node)) = (&verify_result, self.map.node_of(disk_id)) {
                         self.gateway_state
                             .nodes
-                            .request_recheck(node, self.shard_ref(index, disk));
+                            .request_recheck(node, self.shard_ref(shard_index, disk_id));
                     }
                     verify_result
                 }
@@ -471,19 +477,19 @@ impl Gather {
             ) {
                 self.refresh_map(epoch).await;
             }
-            let shard = &mut self.shards[index.get()];
-            shard.in_flight_range = None;
+            let shard_state = &mut self.shard_states[shard_index.get()];
+            shard_state.in_flight_range = None;
             match verify_result {
                 Ok(bytes) => {
-                    shard.received_ranges.push(range.clone());
-                    shard.is_late = false;
+                    shard_state.received_ranges.push(range.clone());
+                    shard_state.is_late = false;
                     self.fetched_blocks.push(FetchedBlocks {
-                        index,
+                        shard_index,
                         range,
                         bytes,
                     });
                 }
-                Err(failure) => self.handle_fetch_failure(index, disk, failure),
+                Err(failure) => self.handle_fetch_failure(shard_index, disk_id, failure),
             }
         }
     }
@@ -505,17 +511,20 @@ impl Gather {
     }
 
     /// Assembles the requested bytes from the fetched and reconstructed blocks.
-    fn assemble(&mut self, rebuilt_blocks: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
+    fn assemble_requested_bytes(
+        &mut self,
+        rebuilt_blocks: &[RebuiltBlocks],
+    ) -> Result<Vec<Bytes>, GatherError> {
         let mut chunks = Vec::with_capacity(self.needed_ranges.len());
         for shard_range in &self.needed_ranges {
             let fetched_blocks = self.fetched_blocks.iter().find(|blocks| {
-                blocks.index == shard_range.index
-                    && plan::covers(&blocks.range, &shard_range.block_range)
+                blocks.shard_index == shard_range.index
+                    && plan::range_covers(&blocks.range, &shard_range.block_range)
             });
             let find_rebuilt_blocks = || {
                 rebuilt_blocks
                     .iter()
-                    .find(|blocks| blocks.index == shard_range.index)
+                    .find(|blocks| blocks.shard_index == shard_range.index)
             };
             let (blocks_start, block_bytes) = match fetched_blocks {
                 Some(blocks) => (blocks.range.start, Bytes::from_owner(blocks.bytes.clone())),

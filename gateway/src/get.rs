@@ -27,10 +27,10 @@ use crate::commit::{Authorization, QueryError};
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
 use crate::memory::readahead_pool::ReadaheadHandle;
-use crate::memory::{DECRYPT_BATCH_PACKAGES, Flow};
+use crate::memory::{DECRYPT_BATCH_PACKAGES, UserFlow};
 use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
-use encrypted::{EncryptedPackages, KeyState, limit_to_packages};
+use encrypted::{EncryptedPackages, KeyState, next_encrypted_read_range};
 use pin::VersionPin;
 use pinned::PinnedObject;
 use range::{lookup_range, resolve_range};
@@ -94,31 +94,31 @@ impl Gateway {
         let used_versioned_query = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group_id = self.metadata().group_of(bucket.id, key);
-            let (is_versioned, bucket_id, key) = (bucket.is_versioned(), bucket.id, key.clone());
+            let (is_versioned, bucket, key) = (bucket.is_versioned(), bucket.id, key.clone());
             used_versioned_query.store(is_versioned, Ordering::Relaxed);
             let part_number = if let ReadRange::Part(number) = requested_range {
                 Some(number)
             } else {
                 None
             };
-            let range = lookup_range(requested_range);
+            let range_to_look_up = lookup_range(requested_range);
             let query = match part_number {
                 _ if is_versioned => IndexQuery::Version {
-                    bucket: bucket_id,
+                    bucket,
                     key,
                     version,
-                    range,
-                    part: part_number,
+                    range: range_to_look_up,
+                    part_position: part_number,
                 },
                 Some(number) => IndexQuery::ObjectPart {
-                    bucket: bucket_id,
+                    bucket,
                     key,
-                    number,
+                    part_position: number,
                 },
                 None => IndexQuery::Object {
-                    bucket: bucket_id,
+                    bucket,
                     key,
-                    range,
+                    range: range_to_look_up,
                 },
             };
             (group_id, query)
@@ -127,7 +127,7 @@ impl Gateway {
             let lookup_future = self
                 .counters()
                 .lookup
-                .measure(self.query_with_ticket(authorizer, build_query));
+                .time_future(self.query_with_ticket(authorizer, build_query));
             let lookup_result = trace::with_span("look up", lookup_future).await?;
             // The response may reveal that the bucket is versioned although the cached
             // configuration said otherwise. The unversioned query returns no version id, so the
@@ -171,7 +171,7 @@ impl Gateway {
         }
 
         // 2. Resolve the range, now that the size is known.
-        let range @ (start, end) = resolve_range(requested_range, &view)?;
+        let range @ (start, end_offset) = resolve_range(requested_range, &view)?;
 
         // 3. Fetch data on demand, stripe by stripe, prefetching the next stripes while the current
         //    one is sent.
@@ -191,7 +191,7 @@ impl Gateway {
         }
         let mut reader = ObjectReader {
             gateway: self.clone(),
-            object: ObjectVersion::new(
+            object_version: ObjectVersion::new(
                 read_ticket.group(),
                 authorization,
                 key,
@@ -201,13 +201,13 @@ impl Gateway {
             are_segments_stale: false,
             delivered_offset: start,
             fetch_offset: start,
-            end_offset: end,
+            end_offset,
             key_state: if attributes.encryption.is_some() {
                 KeyState::Locked
             } else {
                 KeyState::Unencrypted
             },
-            memory_account: Flow::for_account(authorizer.fair_queue_name()),
+            memory_account: UserFlow::for_account(authorizer.fair_queue_name()),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
@@ -236,19 +236,19 @@ impl Gateway {
 fn extract_object_view(response: VersionedIndexResponse) -> Result<Option<ObjectView>, ReadError> {
     match response.response {
         IndexResponse::Object(view) => Ok(view),
-        _ => Err(unexpected_response()),
+        _ => Err(unexpected_response_error()),
     }
 }
 
-fn unexpected_response() -> ReadError {
-    ReadError::Metadata("unexpected response type from the metadata service".to_owned())
+fn unexpected_response_error() -> ReadError {
+    ReadError::MetadataUnavailable("unexpected response type from the metadata service".to_owned())
 }
 
 /// Streams an object's data to a client. Holds at most four stripes in memory, and more than one
 /// only if memory is plentiful. While the client pauses, other requests can reclaim that memory.
 pub struct ObjectReader {
     gateway: Gateway,
-    object: ObjectVersion,
+    object_version: ObjectVersion,
     /// The segments that have been looked up so far, starting at `fetch_offset`.
     segments: VecDeque<Segment>,
     /// Set if the read ticket was renewed after `segments` was looked up. The data may have moved,
@@ -260,7 +260,7 @@ pub struct ObjectReader {
     fetch_offset: u64,
     end_offset: u64,
     key_state: KeyState,
-    memory_account: Flow,
+    memory_account: UserFlow,
     /// Maximum number of bytes in the next step.
     max_step_bytes: usize,
     /// Data before this offset is delivered as a copy, rather than lent to the client from the
@@ -305,11 +305,11 @@ impl BodyStream for ObjectReader {
         Some(self)
     }
 
-    async fn start_direct(&mut self, route: ClientRoute) -> bool {
+    async fn start_direct_read(&mut self, route: ClientRoute) -> bool {
         self.try_start_direct(route).await
     }
 
-    async fn next_direct(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
+    async fn next_direct_stripe(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
         self.next_planned_stripe().await
     }
 
@@ -330,7 +330,7 @@ impl ObjectReader {
     /// stripe each time a slow client's buffer is evicted.
     fn unpark_buffer(&mut self) {
         if let Some(handle) = self.parked_buffer.take() {
-            match handle.take() {
+            match handle.into_data() {
                 Some(buffer) => self.buffer = buffer,
                 None => {
                     (self.fetch_offset, self.max_step_bytes) =
@@ -350,9 +350,9 @@ impl ObjectReader {
     /// limited because a slow client may hold the memory for a long time.
     fn lend_or_copy(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
-        let is_last_step =
+        let is_fully_fetched =
             self.fetch_offset == self.end_offset && self.buffer.prefetches.is_empty();
-        if is_last_step
+        if is_fully_fetched
             && self.end_offset - self.delivered_offset <= COPY_CHUNK_BYTES as u64
             && !ready_chunks.is_empty()
         {
@@ -361,19 +361,20 @@ impl ObjectReader {
             bytes = ready_chunks.make_contiguous().concat().into();
             ready_chunks.clear();
         }
-        let memory = &self.gateway.shared.memory;
+        let memory = &self.gateway.state.memory;
         let lent_bytes = if self.delivered_offset < self.copy_end_offset {
             None
         } else {
-            memory.lend(&bytes)
+            memory.try_lend(&bytes)
         };
         let delivered_bytes = lent_bytes.unwrap_or_else(|| {
             self.copy_end_offset = self.delivered_offset + bytes.len() as u64;
-            let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
+            let copied_bytes =
+                Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
             if !bytes.is_empty() {
                 ready_chunks.push_front(bytes);
             }
-            copy
+            copied_bytes
         });
         self.record_delivered(delivered_bytes.len());
         delivered_bytes
@@ -386,7 +387,7 @@ impl ObjectReader {
         &mut self,
         mut packages: EncryptedPackages,
     ) -> Result<Bytes, ReadError> {
-        let gateway_state = self.gateway.shared.clone();
+        let gateway_state = self.gateway.state.clone();
         let max_packages = if gateway_state
             .memory
             .can_lend(DECRYPT_BATCH_PACKAGES * PACKAGE_PLAINTEXT_BYTES)
@@ -403,7 +404,7 @@ impl ObjectReader {
             )
             .inspect_err(|error| {
                 increment(&gateway_state.counters.decryption_failures);
-                tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
+                tracing::error!(%error, key = %self.object_version.key, "failed to decrypt an object");
             })?;
         gateway_state
             .counters
@@ -413,7 +414,10 @@ impl ObjectReader {
             self.buffer.packages.push_front(packages);
         }
         self.record_delivered(plaintext.len());
-        Ok(gateway_state.memory.lend(&plaintext).unwrap_or(plaintext))
+        Ok(gateway_state
+            .memory
+            .try_lend(&plaintext)
+            .unwrap_or(plaintext))
     }
 
     /// Records `byte_count` bytes as delivered, and parks the remaining buffered data, which other
@@ -422,7 +426,7 @@ impl ObjectReader {
         self.delivered_offset += byte_count as u64;
         self.version_pin.renew_or_release(
             &self.gateway,
-            &self.object,
+            &self.object_version,
             self.delivered_offset < self.end_offset,
         );
         self.park_buffer();
@@ -430,9 +434,9 @@ impl ObjectReader {
 
     fn park_buffer(&mut self) {
         if !self.buffer.is_empty() {
-            let readahead_pool = self.gateway.shared.memory.readahead_pool();
+            let readahead_pool = self.gateway.state.memory.readahead_pool();
             self.parked_buffer =
-                Some(readahead_pool.put(std::mem::take(&mut self.buffer), self.buffer_ready_at));
+                Some(readahead_pool.insert(std::mem::take(&mut self.buffer), self.buffer_ready_at));
         }
     }
 
@@ -454,19 +458,20 @@ impl ObjectReader {
             None => TransportSet::default(),
             Some(segment) if self.buffer_cached_page(&segment) => TransportSet::cache_hit(),
             Some(segment) => Gather::expected_transports(
-                &self.gateway.shared,
+                &self.gateway.state,
                 &segment.stripe_row,
-                self.next_step(&segment, self.max_step_bytes).stored_range,
+                self.plan_next_step(&segment, self.max_step_bytes)
+                    .stored_range,
             ),
         }
     }
 
     /// Buffers the rest of the page at `fetch_offset` from the cache. Returns false on a miss.
     fn buffer_cached_page(&mut self, segment: &Segment) -> bool {
-        let step = self.next_step(segment, self.bytes_to_end_of_pages(segment, 1));
-        let cache = &self.gateway.shared.cache;
+        let step = self.plan_next_step(segment, self.bytes_to_end_of_pages(segment, 1));
+        let cache = &self.gateway.state.cache;
         let Some(bytes) =
-            cache.get_within_page(self.cache_pages_for(segment), step.stored_range.clone())
+            cache.get_within_page(self.paged_extent_for(segment), step.stored_range.clone())
         else {
             return false;
         };
@@ -491,9 +496,9 @@ impl ObjectReader {
         page_count * page_bytes - (self.fetch_offset - segment.object_offset) as usize % page_bytes
     }
 
-    fn cache_pages_for(&self, segment: &Segment) -> PagedExtent {
+    fn paged_extent_for(&self, segment: &Segment) -> PagedExtent {
         let Extent {
-            stripe,
+            stripe: stripe_id,
             offset,
             bytes,
         } = segment.extent;
@@ -503,7 +508,7 @@ impl ObjectReader {
         };
         PagedExtent {
             extent: StripeRange {
-                stripe_id: stripe,
+                stripe_id,
                 parity_digest: segment.stripe_row.digests[TOTAL_SHARDS - 1],
                 start: offset,
                 end: offset + stored_size,
@@ -512,7 +517,7 @@ impl ObjectReader {
     }
 
     /// Plans a read of about `max_bytes` within `segment`, which must contain `fetch_offset`.
-    fn next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
+    fn plan_next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
         let (extent, offset_in_segment) =
             (segment.extent, self.fetch_offset - segment.object_offset);
         let end_in_segment =
@@ -525,7 +530,7 @@ impl ObjectReader {
             )
         } else {
             let (requested_range, package_range) =
-                limit_to_packages(requested_range, max_bytes, &extent);
+                next_encrypted_read_range(requested_range, max_bytes, &extent);
             (requested_range, Some(package_range))
         };
         let stored_range = packages.as_ref().map_or(&requested_range, |package_range| {
@@ -554,11 +559,11 @@ impl ObjectReader {
         }
         // `prefetches` is empty if the data came from the cache.
         if let Some(prefetch) = self.buffer.prefetches.front_mut() {
-            let gateway_state = &self.gateway.shared;
+            let gateway_state = &self.gateway.state;
             let gather_future = gateway_state
                 .counters
                 .gather
-                .measure(prefetch.gather.finish());
+                .time_future(prefetch.shared_read.wait_for_data());
             let gather_result = trace::with_span("read stripe", gather_future).await;
             let prefetch = self.buffer.prefetches.pop_front();
             let chunks = match gather_result {
@@ -574,14 +579,12 @@ impl ObjectReader {
                 Err(error) => return Err(error.into()),
             };
             if let Some(Prefetch {
-                step,
-                paged_extent: pages,
-                ..
+                step, paged_extent, ..
             }) = prefetch
             {
                 gateway_state
                     .cache
-                    .offer_pages(pages, step.stored_range.clone(), &chunks);
+                    .offer_pages(paged_extent, step.stored_range.clone(), &chunks);
                 self.buffer.push_step_data(&step, chunks);
             }
         }
@@ -597,7 +600,7 @@ impl ObjectReader {
     /// Starts as many prefetches as memory allows, up to the next cached page.
     async fn read_ahead(&mut self) -> Result<(), ReadError> {
         while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.fetch_offset < self.end_offset {
-            let memory = &self.gateway.shared.memory;
+            let memory = &self.gateway.state.memory;
             let has_memory = match self.buffer.prefetches.len() {
                 0 => memory.try_free_half_of_pool(),
                 PREFETCHES_MAX.. => false,
@@ -621,28 +624,31 @@ impl ObjectReader {
     /// Otherwise starts none if the data at `fetch_offset` is cached, or if it would have to wait.
     async fn start_fetch(&mut self, segment: &Segment, may_wait: bool) -> Result<bool, ReadError> {
         let Gateway {
-            shared,
+            state,
             single_flight,
             ..
         } = &self.gateway;
         let (mut step, paged_extent) = (
-            self.next_step(segment, self.max_step_bytes),
-            self.cache_pages_for(segment),
+            self.plan_next_step(segment, self.max_step_bytes),
+            self.paged_extent_for(segment),
         );
-        match shared
+        match state
             .cache
             .first_cached_page_index(paged_extent, step.stored_range.clone())
         {
             Some(0) if !may_wait => return Ok(false),
             None | Some(0) => {}
-            Some(page_count) => {
-                step = self.next_step(segment, self.bytes_to_end_of_pages(segment, page_count));
+            Some(uncached_page_count) => {
+                step = self.plan_next_step(
+                    segment,
+                    self.bytes_to_end_of_pages(segment, uncached_page_count),
+                );
             }
         }
         let range = step.stored_range.clone();
-        let Some(gather) = single_flight
-            .read(
-                shared,
+        let Some(shared_read) = single_flight
+            .start_read(
+                state,
                 self.memory_account,
                 &segment.stripe_row,
                 range,
@@ -654,7 +660,7 @@ impl ObjectReader {
         };
         self.advance_past(&step);
         self.buffer.prefetches.push_back(Prefetch {
-            gather,
+            shared_read,
             step,
             paged_extent,
         });
@@ -664,7 +670,7 @@ impl ObjectReader {
     /// Returns the segment that contains `fetch_offset`, querying the metadata service for more
     /// segments if needed.
     async fn current_segment(&mut self) -> Result<Segment, ReadError> {
-        self.are_segments_stale |= self.version_pin.take_renewed();
+        self.are_segments_stale |= self.version_pin.take_renewed_flag();
         if self.are_segments_stale {
             // Data rarely moves, so keep the known segments if the query fails. Shards
             // are verified against their digests, so an outdated segment cannot yield wrong data.
@@ -693,7 +699,7 @@ impl ObjectReader {
                 None => break,
             }
         }
-        Err(ReadError::Unavailable(
+        Err(ReadError::ShardsUnavailable(
             "the object version being read no longer exists".to_owned(),
         ))
     }
@@ -707,15 +713,15 @@ impl ObjectReader {
         }
         let pin_generation = self.version_pin.generation();
         let query = self
-            .object
+            .object_version
             .segments_query(self.version_pin.lookup_range(range));
         let response = self
             .gateway
             .metadata()
-            .query(self.object.group_id, query)
+            .query(self.object_version.group_id, query)
             .await;
         match response
-            .map_err(|error| ReadError::Metadata(error.to_string()))?
+            .map_err(|error| ReadError::MetadataUnavailable(error.to_string()))?
             .response
         {
             IndexResponse::Segments(segments) => {
@@ -723,7 +729,7 @@ impl ObjectReader {
                     .cache_segments(pin_generation, segments.iter().flatten());
                 Ok(segments.map(VecDeque::from))
             }
-            _ => Err(unexpected_response()),
+            _ => Err(unexpected_response_error()),
         }
     }
 }
@@ -732,7 +738,7 @@ impl From<QueryError> for ReadError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Access(error) => error.into(),
-            QueryError::Metadata(reason) => Self::Metadata(reason),
+            QueryError::Metadata(reason) => Self::MetadataUnavailable(reason),
         }
     }
 }
@@ -740,7 +746,7 @@ impl From<QueryError> for ReadError {
 impl From<GatherError> for ReadError {
     fn from(error: GatherError) -> Self {
         match error {
-            GatherError::Unavailable(reason) => Self::Unavailable(reason),
+            GatherError::Unavailable(reason) => Self::ShardsUnavailable(reason),
             GatherError::Overloaded => Self::Overloaded,
         }
     }

@@ -14,7 +14,7 @@ use tenfour_types::BucketId;
 
 impl Gateway {
     /// Returns the bucket's import, according to the cached configuration.
-    pub fn import(&self, bucket_id: BucketId) -> Option<Import> {
+    pub fn import_for_bucket(&self, bucket_id: BucketId) -> Option<Import> {
         self.import_with_settings(
             bucket_id,
             ImportSettings::for_bucket(&self.metadata().config(), bucket_id)?,
@@ -31,7 +31,7 @@ impl Gateway {
         Some(Import {
             backend: Arc::new(self.clone()),
             metadata: self.metadata().clone(),
-            shared: self.shared.import_state.clone(),
+            shared_state: self.state.import_state.clone(),
             bucket: self.metadata().config().bucket_by_id(bucket_id)?.clone(),
             settings: Arc::new(settings),
             is_background_job: false,
@@ -49,6 +49,6 @@ impl Gateway {
         if config.buckets_with_document(IMPORT_DOCUMENT).is_empty() {
             return Ok(None);
         }
-        Ok(self.import(authorizer.check(&config)?.id))
+        Ok(self.import_for_bucket(authorizer.check(&config)?.id))
     }
 }

@@ -56,15 +56,15 @@ impl LatencyTracker {
     }
 
     fn recompute_delay(&self) {
-        let counts: Vec<u64> = self
+        let bucket_counts: Vec<u64> = self
             .buckets
             .iter()
             .map(|bucket| bucket.load(Ordering::Relaxed).into())
             .collect();
-        let total: u64 = counts.iter().sum();
-        let mut remaining_tail_samples = total / 100;
+        let total_sample_count: u64 = bucket_counts.iter().sum();
+        let mut remaining_tail_samples = total_sample_count / 100;
         let mut p99_bucket_index = 0;
-        for (index, count) in counts.iter().enumerate().rev() {
+        for (index, count) in bucket_counts.iter().enumerate().rev() {
             p99_bucket_index = index;
             if *count > remaining_tail_samples {
                 break;

@@ -9,7 +9,7 @@
 //! that it has read ahead is evicted ([`ReadaheadPool`]).
 //!
 //! Pool memory is *lent* when it is handed to a client connection without being copied.
-//! [`Memory::lend`] limits the total amount that is lent.
+//! [`Memory::try_lend`] limits the total amount that is lent.
 //!
 //! A *record* is a shard with its header. A *spare* is a buffer for one record, reserved at
 //! startup. Spares are used when a write is redirected to another disk, which needs a copy of the
@@ -20,7 +20,7 @@ pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
 mod turns;
 
-pub(crate) use turns::Flow;
+pub(crate) use turns::UserFlow;
 
 use buffer_pool::BufferPool;
 use bytes::Bytes;
@@ -54,7 +54,7 @@ const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Polling interval while no spare is free.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-pub(crate) struct Memory {
+pub(crate) struct MemoryAllocator {
     pool: Pool,
     allocation_lock: FairLock,
     acquire_timeout: Duration,
@@ -79,7 +79,7 @@ struct SpareBuffers {
 #[error("timed out waiting for free memory in the gateway's pool")]
 pub(crate) struct MemoryExhausted;
 
-impl Memory {
+impl MemoryAllocator {
     pub(crate) fn new(pool: Pool, acquire_timeout: Duration) -> Self {
         let spare_count =
             (pool.capacity_bytes() / SPARES_POOL_DIVISOR / RECORD_BYTES_MAX).clamp(1, SPARES_MAX);
@@ -107,8 +107,11 @@ impl Memory {
     }
 
     /// Like `take_for_user`, but for the gateway's own work and for work that serves several users.
-    pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
-        self.take_for_user(Flow::default(), lengths).await
+    pub(crate) async fn take_for_gateway(
+        &self,
+        lengths: &[usize],
+    ) -> Result<Vec<Buffer>, MemoryExhausted> {
+        self.take_for_user(UserFlow::default(), lengths).await
     }
 
     /// Waits for one buffer of each length. `user_flow` identifies the user for fair queueing.
@@ -117,7 +120,7 @@ impl Memory {
     /// read-ahead memory that [`Memory::has_headroom_for`] allowed.
     pub(crate) async fn take_for_user(
         &self,
-        user_flow: Flow,
+        user_flow: UserFlow,
         lengths: &[usize],
     ) -> Result<Vec<Buffer>, MemoryExhausted> {
         if let Some(buffers) = self.try_take(lengths) {
@@ -177,14 +180,14 @@ impl Memory {
 
     /// Lends `data` to a client connection, and counts its length as lent until the returned
     /// buffer is dropped. Returns `None` if that would exceed the lending limit.
-    pub(crate) fn lend(&self, data: &Bytes) -> Option<Bytes> {
+    pub(crate) fn try_lend(&self, data: &Bytes) -> Option<Bytes> {
         let previously_lent_bytes = self.lent_bytes.fetch_add(data.len(), Ordering::Relaxed);
-        let lent_buffer = LentBytes {
+        let lent_data = LentBytes {
             data: data.clone(),
             total_lent_bytes: self.lent_bytes.clone(),
         };
         (previously_lent_bytes + data.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
-            .then(|| Bytes::from_owner(lent_buffer))
+            .then(|| Bytes::from_owner(lent_data))
     }
 
     /// Takes one buffer of each length without waiting. Returns `None` if memory is short or other
@@ -270,12 +273,12 @@ impl Drop for LentBytes {
 pub(crate) struct RecordBuffer<'a> {
     /// The allocator that takes the buffer back, if the buffer is a spare. `None` for a pool
     /// buffer.
-    return_spare_to: Option<&'a Memory>,
+    return_spare_to: Option<&'a MemoryAllocator>,
     buffer: Option<Buffer>,
 }
 
 impl<'a> RecordBuffer<'a> {
-    pub(crate) fn bytes(&mut self) -> &mut [u8] {
+    pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
         self.buffer.as_deref_mut().unwrap_or_default()
     }
 
@@ -294,8 +297,8 @@ impl<'a> RecordBuffer<'a> {
 
 impl Drop for RecordBuffer<'_> {
     fn drop(&mut self) {
-        if let (Some(owner), Some(buffer)) = (self.return_spare_to, self.buffer.take()) {
-            owner.spares.lock().free_buffers.push(buffer);
+        if let (Some(allocator), Some(buffer)) = (self.return_spare_to, self.buffer.take()) {
+            allocator.spares.lock().free_buffers.push(buffer);
         }
     }
 }
@@ -303,14 +306,18 @@ impl Drop for RecordBuffer<'_> {
 /// Keeps a read-only record allocated while network operations read it. If the buffer is a spare,
 /// it becomes free once this guard is dropped and the last operation has finished.
 pub(crate) struct RecordBufferGuard<'a> {
-    owner: Option<&'a Memory>,
+    owner: Option<&'a MemoryAllocator>,
     buffer: Option<Frozen>,
 }
 
 impl Drop for RecordBufferGuard<'_> {
     fn drop(&mut self) {
-        if let (Some(owner), Some(frozen_buffer)) = (self.owner, self.buffer.take()) {
-            owner.spares.lock().in_flight_buffers.push(frozen_buffer);
+        if let (Some(allocator), Some(frozen_buffer)) = (self.owner, self.buffer.take()) {
+            allocator
+                .spares
+                .lock()
+                .in_flight_buffers
+                .push(frozen_buffer);
         }
     }
 }
@@ -333,9 +340,9 @@ mod tests {
     use futures::FutureExt as _;
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
 
-    fn test_memory(bytes: usize) -> Memory {
+    fn test_memory(bytes: usize) -> MemoryAllocator {
         let config = DomainConfig::new(Provider::Shm, "memory-test", ClusterKey::generate(), bytes);
-        Memory::new(
+        MemoryAllocator::new(
             Domain::open(config).unwrap().pool().clone(),
             Duration::from_millis(500),
         )
@@ -347,15 +354,15 @@ mod tests {
         let spare_bytes = memory.pool.capacity_bytes() - memory.pool.free_bytes();
         let large_bytes = 12 << 20;
         assert!(spare_bytes < 3 << 20);
-        let held_buffers = memory.take(&[large_bytes]).await.unwrap();
+        let held_buffers = memory.take_for_gateway(&[large_bytes]).await.unwrap();
         assert!(memory.try_take(&[1 << 20, 1 << 20, 1 << 20]).is_none());
         assert_eq!(
             memory.pool.free_bytes(),
             (16 << 20) - spare_bytes - large_bytes,
             "a failed allocation should keep no memory"
         );
-        let mut first_request = pin!(memory.take(&[8 << 20, 1 << 20]));
-        let mut second_request = pin!(memory.take(&[1 << 20]));
+        let mut first_request = pin!(memory.take_for_gateway(&[8 << 20, 1 << 20]));
+        let mut second_request = pin!(memory.take_for_gateway(&[1 << 20]));
         assert!(first_request.as_mut().now_or_never().is_none());
         assert!(
             second_request.as_mut().now_or_never().is_none(),
@@ -369,24 +376,27 @@ mod tests {
         let first_buffers = first_request.await.unwrap();
         assert_eq!(first_buffers.len(), 2);
         assert_eq!(second_request.await.unwrap().len(), 1);
-        assert_eq!(memory.take(&[8 << 20]).await.err(), Some(MemoryExhausted));
+        assert_eq!(
+            memory.take_for_gateway(&[8 << 20]).await.err(),
+            Some(MemoryExhausted)
+        );
     }
 
     #[tokio::test]
     async fn memory_lent_to_clients_is_bounded() {
         let memory = test_memory(16 << 20);
         let chunk = Bytes::from(vec![7; 1 << 20]);
-        let mut lent_chunks: Vec<_> = std::iter::from_fn(|| memory.lend(&chunk)).collect();
+        let mut lent_chunks: Vec<_> = std::iter::from_fn(|| memory.try_lend(&chunk)).collect();
         assert_eq!(lent_chunks.len(), 4);
         assert_eq!(lent_chunks.pop().unwrap(), chunk);
-        assert!(memory.lend(&chunk).is_some());
+        assert!(memory.try_lend(&chunk).is_some());
     }
 
     #[tokio::test]
     async fn spare_returns_when_last_slice_is_dropped() {
         let memory = test_memory(16 << 20);
         let rest_of_pool = memory
-            .take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
+            .take_for_gateway(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
             .await
             .unwrap();
         drop(memory.acquire_record_buffer(100).await);
@@ -401,10 +411,10 @@ mod tests {
         let mut spare = timeout(Duration::from_secs(1), memory.acquire_record_buffer(100))
             .await
             .unwrap();
-        assert_eq!(spare.bytes().len(), RECORD_BYTES_MAX);
+        assert_eq!(spare.as_mut_slice().len(), RECORD_BYTES_MAX);
         drop(rest_of_pool);
         assert_eq!(
-            memory.acquire_record_buffer(100).await.bytes().len(),
+            memory.acquire_record_buffer(100).await.as_mut_slice().len(),
             100,
             "the pool should be preferred over spares"
         );

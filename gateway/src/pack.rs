@@ -114,9 +114,9 @@ struct PendingObject {
 pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>);
 
 impl PackHandle {
-    pub(crate) async fn wait(self) -> Result<PackedObject, WriteError> {
+    pub(crate) async fn wait_until_durable(self) -> Result<PackedObject, WriteError> {
         let writer_exited_error = || {
-            Err(WriteError::Unavailable(
+            Err(WriteError::DisksUnavailable(
                 "the small-object stripe writer exited without a result".to_owned(),
             ))
         };
@@ -357,7 +357,7 @@ impl StripeBatch {
         let writes = split_to_fit(objects, *allowed_shapes.end())
             .into_iter()
             .map(|objects| write_stripe(self, group, &allowed_shapes, objects));
-        let write_future = gateway_state.counters.pack.measure(join_all(writes));
+        let write_future = gateway_state.counters.pack.time_future(join_all(writes));
         trace::scope(trace, write_future).await;
     }
 }
@@ -383,19 +383,21 @@ impl Drop for StripeBatch {
 /// Splits the objects, in order, into lists that each fit in one stripe of `shape`. Only very small
 /// clusters, whose stripes have few data shards, need more than one list.
 fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObject>> {
-    let (mut runs, mut run_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
+    let (mut objects_by_stripe, mut stripe_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
     for object in objects {
         let bytes = object.small_object.stored_bytes();
-        run_bytes += bytes;
-        match runs.last_mut() {
-            Some(run) if run_bytes <= shape.data_bytes_max() => run.push(object),
+        stripe_bytes += bytes;
+        match objects_by_stripe.last_mut() {
+            Some(stripe_objects) if stripe_bytes <= shape.data_bytes_max() => {
+                stripe_objects.push(object);
+            }
             _ => {
-                runs.push(vec![object]);
-                run_bytes = bytes;
+                objects_by_stripe.push(vec![object]);
+                stripe_bytes = bytes;
             }
         }
     }
-    runs
+    objects_by_stripe
 }
 
 /// Writes one stripe, and sends the result to each object's request.
@@ -423,9 +425,9 @@ async fn write_stripe(
     )
     .await
     {
-        Ok((layout, stripe)) => {
-            let transports = stripe.transports();
-            let stripe_row = stripe.into_row();
+        Ok((layout, durable_stripe)) => {
+            let transports = durable_stripe.transports();
+            let stripe_row = durable_stripe.into_row();
             if result_senders.len() > 1 {
                 increment(&gateway_state.counters.shared_stripes);
                 gateway_state
@@ -433,7 +435,7 @@ async fn write_stripe(
                     .packed_objects
                     .fetch_add(result_senders.len() as u64, Ordering::Relaxed);
             }
-            for ((result_sender, range), length) in result_senders
+            for ((result_sender, range), plaintext_length) in result_senders
                 .into_iter()
                 .zip(layout.ranges)
                 .zip(plaintext_lengths)
@@ -441,19 +443,22 @@ async fn write_stripe(
                 let extent = Extent {
                     stripe: stripe_row.id,
                     offset: range.start as u32,
-                    bytes: length as u32,
+                    bytes: plaintext_length as u32,
                 };
-                let (stripe_ticket, row, batch) =
-                    (stripe_ticket.share(), stripe_row.clone(), batch.clone());
-                let object = PackedObject {
+                let (stripe_ticket, stripe_row, batch) = (
+                    stripe_ticket.clone_for_another_command(),
+                    stripe_row.clone(),
+                    batch.clone(),
+                );
+                let packed_object = PackedObject {
                     stripe_ticket,
-                    stripe_row: row,
+                    stripe_row,
                     extent,
                     transports,
                     batch,
                 };
                 // If the request was cancelled, its bytes become garbage in the stripe.
-                let _ = result_sender.send(Ok(object));
+                let _ = result_sender.send(Ok(packed_object));
             }
         }
         Err(error) => result_senders.into_iter().for_each(|result_sender| {
@@ -501,28 +506,28 @@ async fn encode_and_write_stripe(
 ) -> Result<(PackLayout, DurableStripe), WriteError> {
     let stored_lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
     let too_large_error =
-        || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
+        || WriteError::DisksUnavailable("the small objects do not fit in one stripe".to_owned());
     let layout = plan_layout(&stored_lengths, allowed_shapes).ok_or_else(too_large_error)?;
     let buffers = gateway_state
         .memory
-        .take(&buffer_sizes(layout.geometry))
+        .take_for_gateway(&buffer_sizes(layout.geometry))
         .await
         .map_err(|_| {
             increment(&gateway_state.counters.memory_timeouts);
             WriteError::Overloaded
         })?;
     failpoints::trigger(failpoints::LEASED);
-    let builder = fill_stripe(gateway_state, buffers, (stripe_id, &layout), &objects)
+    let stripe_builder = fill_stripe(gateway_state, buffers, (stripe_id, &layout), &objects)
         .ok_or_else(too_large_error)?;
     // The objects are now in the stripe, so release their memory budget.
     drop(objects);
     let encode_future = gateway_state
         .counters
         .encode
-        .measure(builder.encode_yielding(stripe_id, &*gateway_state.codec));
+        .time_future(stripe_builder.encode_yielding(stripe_id, &*gateway_state.codec));
     let encoded_stripe = encode_future.await.map_err(FanoutError::from)?;
     failpoints::trigger(failpoints::ENCODED);
-    let stripe = write_stripe_shards(gateway_state, encoded_stripe, |_| {}).await?;
+    let durable_stripe = write_stripe_shards(gateway_state, encoded_stripe, |_| {}).await?;
     failpoints::trigger(failpoints::DURABLE);
-    Ok((layout, stripe))
+    Ok((layout, durable_stripe))
 }

@@ -25,7 +25,7 @@ use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
 use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
 use crate::gateway::Gateway;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::pack::StripeBatch;
 use crate::shared::GatewayState;
 use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
@@ -49,8 +49,8 @@ use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::now_ms;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BodySummary, PutResult, Source, WriteDestination,
-    WriteError,
+    AccessError, Authorize, AuthorizedBucket, BodySummary, ObjectSource, PutResult,
+    WriteDestination, WriteError,
 };
 use tenfour_ops::transport::TransportSet;
 use tenfour_rdma::Buffer;
@@ -68,12 +68,14 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         destination: WriteDestination,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<PutResult, WriteError> {
         validate_request(&destination, source.size())?;
         if let WriteDestination::Object { headers, .. } = &destination {
-            let level_check = attributes::check_feature_level(headers, self.metadata().level());
-            level_check.map_err(|error| WriteError::InsufficientFeatureLevel(error.to_string()))?;
+            let level_check_result =
+                attributes::check_feature_level(headers, self.metadata().level());
+            level_check_result
+                .map_err(|error| WriteError::InsufficientFeatureLevel(error.to_string()))?;
         }
 
         // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
@@ -83,10 +85,10 @@ impl Gateway {
             .metadata()
             .group_of(authorization.bucket.id, destination.key());
 
-        let (summary, durable_data) = self
+        let (body_summary, durable_data) = self
             .write_stripes(
                 group,
-                Flow::for_account(authorizer.fair_queue_name()),
+                UserFlow::for_account(authorizer.fair_queue_name()),
                 source,
             )
             .await?;
@@ -99,7 +101,7 @@ impl Gateway {
             authorizer,
             authorization,
             &destination,
-            summary,
+            body_summary,
             durable_data,
         )
         .await
@@ -111,10 +113,10 @@ impl Gateway {
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
-        user_flow: Flow,
-        source: &mut dyn Source,
+        user_flow: UserFlow,
+        source: &mut dyn ObjectSource,
     ) -> Result<(BodySummary, DurableData), WriteError> {
-        let gateway_state = &*self.shared;
+        let gateway_state = &*self.state;
         let data_key = source.data_key().cloned();
         if source.is_size_exact()
             && let Some(small_object) = self
@@ -124,7 +126,7 @@ impl Gateway {
         {
             return self.write_small(group, source, small_object).await;
         }
-        let lease = self.lease();
+        let metadata_lease = self.lease();
 
         let mut etag_hasher = gateway_state
             .etag_factory
@@ -141,7 +143,7 @@ impl Gateway {
             drive_writes_during(
                 &mut writes_in_flight,
                 &mut written_stripes,
-                trace::with_span("receive", source.ready()),
+                trace::with_span("receive", source.wait_for_data()),
             )
             .await??;
             planner.update_source_size(source.size());
@@ -151,7 +153,7 @@ impl Gateway {
             // 1. Allocate a stripe id under the gateway's metadata lease, and memory for one
             //    stripe. A crash leaves only an unused id. Ending the lease is all the cleanup that
             //    it needs.
-            let stripe_ticket = lease.allocate_stripe(group);
+            let stripe_ticket = metadata_lease.allocate_stripe(group);
             let stripe_id = stripe_ticket.id();
             let buffers = acquire_stripe_memory(
                 gateway_state,
@@ -170,7 +172,7 @@ impl Gateway {
                 match &data_key {
                     None => {
                         planner
-                            .fill(&gateway_state.memory, buffers, geometry, source)
+                            .fill_stripe(&gateway_state.memory, buffers, geometry, source)
                             .await
                     }
                     Some(data_key) => {
@@ -189,9 +191,9 @@ impl Gateway {
             };
             let fill_future = trace::with_span(
                 "receive",
-                gateway_state.counters.receive.measure(fill_future),
+                gateway_state.counters.receive.time_future(fill_future),
             );
-            let builder =
+            let stripe_builder =
                 drive_writes_during(&mut writes_in_flight, &mut written_stripes, fill_future)
                     .await??;
             failpoints::trigger(failpoints::RECEIVED);
@@ -201,7 +203,7 @@ impl Gateway {
             let encode_future = gateway_state
                 .counters
                 .encode
-                .measure(builder.encode_yielding(stripe_id, &*gateway_state.codec));
+                .time_future(stripe_builder.encode_yielding(stripe_id, &*gateway_state.codec));
             let encoded_stripe =
                 drive_writes_during(&mut writes_in_flight, &mut written_stripes, encode_future)
                     .await?
@@ -244,10 +246,10 @@ impl Gateway {
         // Verify the client's length, checksums and signature before anything becomes visible. A
         // crash leaves the same garbage as step 6.
         let digests = etag_hasher.finish().await.map_err(log_internal_error)?;
-        let summary = source.finish(digests).await?;
+        let body_summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
         Ok((
-            summary,
+            body_summary,
             written_stripes.into_durable_data(data_key.is_some()),
         ))
     }
@@ -257,12 +259,12 @@ impl Gateway {
         authorizer: &dyn Authorize,
         authorization: Authorization,
         destination: &WriteDestination,
-        summary: BodySummary,
+        body_summary: BodySummary,
         durable_data: DurableData,
     ) -> Result<PutResult, WriteError> {
         let DurableData {
             stripe_tickets,
-            rows,
+            stripe_rows,
             extents,
             transports,
             batch: _batch,
@@ -278,9 +280,9 @@ impl Gateway {
                 destination,
                 bucket,
                 command_id,
-                &summary,
+                &body_summary,
                 modified_ms,
-                (extents.clone(), rows.clone()),
+                (extents.clone(), stripe_rows.clone()),
             )
         };
         let commit_result = self
@@ -293,17 +295,17 @@ impl Gateway {
                 make_command,
             )
             .await;
-        let (version_command_id, result) = commit_result.map_err(to_write_error)?;
-        let version_id = match result {
+        let (version_command_id, commit_success) = commit_result.map_err(to_write_error)?;
+        let version_id = match commit_success {
             IndexSuccess::Version(id) if is_versioned.into_inner() => Some(id),
             _ => None,
         };
         failpoints::trigger(failpoints::COMMITTED);
-        increment(&self.shared.counters.puts);
+        increment(&self.state.counters.puts);
         Ok(PutResult {
-            version: version_command_id,
+            command_id: version_command_id,
             version_id,
-            summary,
+            summary: body_summary,
             modified_ms,
             transports,
         })
@@ -314,7 +316,7 @@ impl Gateway {
 fn validate_request(destination: &WriteDestination, size: u64) -> Result<(), WriteError> {
     match destination {
         _ if size > PUT_BYTES_MAX => Err(WriteError::TooLarge),
-        WriteDestination::Part { number, .. } if !(1..=PARTS_MAX).contains(number) => {
+        WriteDestination::Part { part_number, .. } if !(1..=PARTS_MAX).contains(part_number) => {
             Err(WriteError::NoSuchUpload)
         }
         _ => Ok(()),
@@ -326,7 +328,7 @@ fn validate_request(destination: &WriteDestination, size: u64) -> Result<(), Wri
 /// memory.
 async fn acquire_stripe_memory<F>(
     gateway_state: &GatewayState,
-    user_flow: Flow,
+    user_flow: UserFlow,
     geometry: StripeGeometry,
     writes_in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
@@ -354,24 +356,24 @@ where
     }
 }
 
-/// Awaits `work` while also polling the stripe writes in flight. Fails as soon as a write fails.
+/// Awaits `future` while also polling the stripe writes in flight. Fails as soon as a write fails.
 async fn drive_writes_during<F, W>(
     writes_in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
-    work: W,
+    future: W,
 ) -> Result<W::Output, WriteError>
 where
     F: Future<Output = Result<WrittenStripe, FanoutError>>,
     W: Future,
 {
-    let mut work = pin!(work);
+    let mut future = pin!(future);
     poll_fn(|context| {
         while let Poll::Ready(Some(result)) = writes_in_flight.poll_next_unpin(context) {
             if let Err(error) = written_stripes.record_result(Some(result)) {
                 return Poll::Ready(Err(error));
             }
         }
-        work.as_mut().poll(context).map(Ok)
+        future.as_mut().poll(context).map(Ok)
     })
     .await
 }
@@ -380,7 +382,7 @@ where
 struct WrittenStripe {
     stripe_number: usize,
     stripe_ticket: StripeTicket,
-    stripe: DurableStripe,
+    durable_stripe: DurableStripe,
 }
 
 async fn write_stripe(
@@ -394,12 +396,15 @@ async fn write_stripe(
     let on_started = |stripe: &AddressedStripe| {
         pending_hash = hash_submitter.map(|submitter| submitter.submit(stripe_number, stripe));
     };
-    let write_future = gateway_state.counters.fanout.measure(write_stripe_shards(
-        gateway_state,
-        encoded_stripe,
-        on_started,
-    ));
-    let stripe = trace::with_span("write stripe", write_future).await?;
+    let write_future = gateway_state
+        .counters
+        .fanout
+        .time_future(write_stripe_shards(
+            gateway_state,
+            encoded_stripe,
+            on_started,
+        ));
+    let durable_stripe = trace::with_span("write stripe", write_future).await?;
     failpoints::trigger(failpoints::DURABLE);
     // Wait for the ETag hasher here, because it reads the stripe's memory. That memory must be free
     // by the time the stripe counts as written.
@@ -411,7 +416,7 @@ async fn write_stripe(
     Ok(WrittenStripe {
         stripe_number,
         stripe_ticket,
-        stripe,
+        durable_stripe,
     })
 }
 
@@ -441,13 +446,13 @@ impl WrittenStripes {
             .sort_unstable_by_key(|stripe| stripe.stripe_number);
         let mut durable_data = DurableData::default();
         for WrittenStripe {
-            stripe_ticket: ticket,
-            stripe,
+            stripe_ticket,
+            durable_stripe,
             ..
         } in self.stripes
         {
-            durable_data.transports.extend(stripe.transports());
-            let stripe_row = stripe.into_row();
+            durable_data.transports.extend(durable_stripe.transports());
+            let stripe_row = durable_stripe.into_row();
             let bytes = if is_encrypted {
                 plaintext_bytes(stripe_row.data_bytes as usize) as u32
             } else {
@@ -458,8 +463,8 @@ impl WrittenStripes {
                 offset: 0,
                 bytes,
             });
-            durable_data.rows.push(stripe_row);
-            durable_data.stripe_tickets.push(ticket);
+            durable_data.stripe_rows.push(stripe_row);
+            durable_data.stripe_tickets.push(stripe_ticket);
         }
         durable_data
     }
@@ -469,7 +474,7 @@ impl WrittenStripes {
 #[derive(Default)]
 pub(crate) struct DurableData {
     pub(crate) stripe_tickets: Vec<StripeTicket>,
-    pub(crate) rows: Vec<StripeRow>,
+    pub(crate) stripe_rows: Vec<StripeRow>,
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: TransportSet,
@@ -482,7 +487,7 @@ impl DurableData {
     /// Appends `next_data`, which must come directly after this data in the object.
     pub(crate) fn append(&mut self, next_data: Self) {
         self.stripe_tickets.extend(next_data.stripe_tickets);
-        self.rows.extend(next_data.rows);
+        self.stripe_rows.extend(next_data.stripe_rows);
         self.extents.extend(next_data.extents);
         self.transports.extend(next_data.transports);
         self.batch = next_data.batch;
@@ -494,12 +499,12 @@ fn build_commit_command(
     destination: &WriteDestination,
     bucket: &AuthorizedBucket,
     command_id: CommandId,
-    summary: &BodySummary,
+    body_summary: &BodySummary,
     modified_ms: u64,
     (extents, stripe_rows): (Vec<Extent>, Vec<StripeRow>),
 ) -> IndexCommand {
     let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
-    let BodySummary { etag, checksums } = summary.clone();
+    let BodySummary { etag, checksums } = body_summary.clone();
     match destination.clone() {
         WriteDestination::Object {
             key,
@@ -517,8 +522,8 @@ fn build_commit_command(
                 headers,
                 body,
             };
-            if let Some(identity) = VersionIdentity::from_headers(&manifest.headers) {
-                return identity.build_insert_command(
+            if let Some(version_identity) = VersionIdentity::from_headers(&manifest.headers) {
+                return version_identity.build_insert_command(
                     bucket,
                     key,
                     manifest,
@@ -526,20 +531,20 @@ fn build_commit_command(
                     stripe_rows,
                 );
             }
-            let (new_version, bucket_id) = (
+            let (new_version, bucket) = (
                 bucket.new_version_params(&key, attributes, modified_ms),
                 bucket.id,
             );
             match new_version {
                 None => IndexCommand::PutObject {
-                    bucket: bucket_id,
+                    bucket,
                     key,
                     precondition,
                     manifest,
                     stripes: stripe_rows,
                 },
                 Some(new_version) => IndexCommand::PutVersion {
-                    bucket: bucket_id,
+                    bucket,
                     key,
                     precondition,
                     manifest,
@@ -550,12 +555,12 @@ fn build_commit_command(
         }
         WriteDestination::Part {
             key,
-            upload,
-            number,
+            upload_id,
+            part_number,
         } => {
             let part = Part {
-                number,
-                version: command_id,
+                number: part_number,
+                command_id,
                 size,
                 etag,
                 checksums,
@@ -565,7 +570,7 @@ fn build_commit_command(
             IndexCommand::PutPart {
                 bucket: bucket.id,
                 key,
-                upload,
+                upload: upload_id,
                 part,
                 stripes: stripe_rows,
             }
@@ -577,18 +582,20 @@ fn to_write_error(error: CommitError) -> WriteError {
     match error {
         CommitError::Access(error) => error.into(),
         CommitError::OutcomeUnknown => WriteError::OutcomeUnknown,
-        CommitError::Metadata(reason) => WriteError::Metadata(reason),
+        CommitError::Metadata(reason) => WriteError::MetadataUnavailable(reason),
         CommitError::Rejected(rejection) => match rejection {
             IndexRejection::PreconditionFailed => WriteError::PreconditionFailed,
             IndexRejection::NoSuchKey => WriteError::NoSuchKey,
             IndexRejection::NoSuchUpload => WriteError::NoSuchUpload,
             IndexRejection::Locked => WriteError::Locked,
             IndexRejection::BucketClosed => AccessError::NoSuchBucket.into(),
-            IndexRejection::StaleEpoch { .. } => WriteError::Unavailable(rejection.to_string()),
+            IndexRejection::StaleEpoch { .. } => {
+                WriteError::DisksUnavailable(rejection.to_string())
+            }
             // The metadata group has discarded the result of this command id, so it cannot say
             // whether the command was applied.
             IndexRejection::BelowWatermark => WriteError::OutcomeUnknown,
-            other => WriteError::Metadata(other.to_string()),
+            other => WriteError::MetadataUnavailable(other.to_string()),
         },
     }
 }
@@ -597,7 +604,7 @@ impl From<FanoutError> for WriteError {
     fn from(error: FanoutError) -> Self {
         match error {
             FanoutError::Full(reason) => Self::DisksFull(reason),
-            FanoutError::Unavailable(reason) => Self::Unavailable(reason),
+            FanoutError::Unavailable(reason) => Self::DisksUnavailable(reason),
         }
     }
 }
@@ -606,12 +613,12 @@ impl From<QueryError> for WriteError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Access(error) => error.into(),
-            QueryError::Metadata(reason) => Self::Metadata(reason),
+            QueryError::Metadata(reason) => Self::MetadataUnavailable(reason),
         }
     }
 }
 
 fn log_internal_error(error: impl std::error::Error) -> WriteError {
     tracing::error!(%error, "failed to encode or hash a stripe");
-    WriteError::Unavailable(error.to_string())
+    WriteError::DisksUnavailable(error.to_string())
 }

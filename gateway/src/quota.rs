@@ -32,7 +32,7 @@ const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the bucket or its owner has a storage quota. Returns true for an unknown bucket,
 /// to be safe.
-fn has_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool {
+fn may_have_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool {
     bucket_name
         .and_then(|name| config.buckets.get(name))
         .is_none_or(|bucket| {
@@ -45,16 +45,16 @@ fn has_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool 
         })
 }
 
-fn owner_quota_from_config(config: &Config, owner: &str) -> Quota {
+fn owner_quota_from_config(config: &Config, owner_name: &str) -> Quota {
     let document = config
         .identities
         .documents
-        .get(&Quota::user_document_name(owner));
+        .get(&Quota::user_document_name(owner_name));
     document.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
 fn has_byte_or_object_limit(quota: Quota) -> bool {
-    quota.bytes.is_some() || quota.objects.is_some()
+    quota.max_bytes.is_some() || quota.max_objects.is_some()
 }
 
 /// A write whose quotas are being checked.
@@ -105,7 +105,7 @@ impl Gateway {
         size: u64,
     ) -> Result<(), WriteError> {
         // Fast path: most buckets have no quota, and then there is no need to authorize here.
-        if !has_storage_quota(&self.metadata().config(), authorizer.bucket_name()) {
+        if !may_have_storage_quota(&self.metadata().config(), authorizer.bucket_name()) {
             return Ok(());
         }
         let bucket = &self.authorize(authorizer).await?.bucket;
@@ -113,7 +113,7 @@ impl Gateway {
             authorizer,
             destination,
             bucket,
-            required_usage: Usage::object(size),
+            required_usage: Usage::of_object(size),
         };
         self.check_quota_of_scope(
             &pending_write,
@@ -140,11 +140,11 @@ impl Gateway {
             return Ok(());
         }
         let called_at = Instant::now();
-        let sample_lock = self.shared.usage_cache.get_or_insert(scope.clone());
+        let sample_mutex = self.state.usage_cache.get_or_insert(scope.clone());
         let measured_usage = {
-            let mut cached_sample = sample_lock.lock().await;
+            let mut cached_sample = sample_mutex.lock().await;
             let has_enough_quota = |sample: &UsageSample| {
-                fits(
+                fits_within_quota(
                     quota,
                     sample.measured_usage.saturating_add(sample.admitted_usage),
                     pending_write.required_usage,
@@ -187,13 +187,13 @@ impl Gateway {
             }
             sample.measured_usage
         };
-        if fits(quota, measured_usage, pending_write.required_usage) {
+        if fits_within_quota(quota, measured_usage, pending_write.required_usage) {
             return Ok(());
         }
         let net_added_usage = pending_write
             .required_usage
             .saturating_sub(self.replaced_usage(pending_write).await?);
-        if fits(quota, measured_usage, net_added_usage) {
+        if fits_within_quota(quota, measured_usage, net_added_usage) {
             return Ok(());
         }
         Err(quota_exceeded_error(
@@ -238,9 +238,9 @@ impl Gateway {
                 let owned_buckets = config.buckets_owned_by(owner).into_iter();
                 let owned_bucket_ids: Vec<BucketId> =
                     owned_buckets.map(|bucket| bucket.id).collect();
-                let current_usage = metadata.bucket_usages(&owned_bucket_ids).await?;
-                Ok(current_usage.map(|current_usage| {
-                    current_usage
+                let bucket_usages = metadata.bucket_usages(&owned_bucket_ids).await?;
+                Ok(bucket_usages.map(|bucket_usages| {
+                    bucket_usages
                         .into_iter()
                         .fold(Usage::default(), Usage::saturating_add)
                 }))
@@ -254,11 +254,11 @@ impl Gateway {
             WriteDestination::Object { key, .. } => (key, None),
             WriteDestination::Part {
                 key,
-                upload,
-                number: part_number,
-            } => (key, Some((*upload, *part_number))),
+                upload_id,
+                part_number,
+            } => (key, Some((*upload_id, *part_number))),
         };
-        let object_usage = match pending_write.bucket.settings.versioning {
+        let replaced_object_usage = match pending_write.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
             Versioning::Off | Versioning::Suspended => {
                 self.null_version_usage(pending_write.authorizer, key)
@@ -266,13 +266,13 @@ impl Gateway {
             }
         };
         let Some((upload_id, part_number)) = upload_and_part_number else {
-            return Ok(object_usage);
+            return Ok(replaced_object_usage);
         };
         let bytes = self
             .existing_part_bytes(pending_write.authorizer, key, upload_id, part_number)
             .await?;
         Ok(Usage {
-            objects: object_usage.objects,
+            objects: replaced_object_usage.objects,
             bytes,
         })
     }
@@ -292,12 +292,12 @@ impl Gateway {
                     key,
                     version,
                     range: None,
-                    part: None,
+                    part_position: None,
                 },
             )
         });
         Ok(match response_future.await? {
-            IndexResponse::Object(Some(view)) => Usage::object(view.manifest.size),
+            IndexResponse::Object(Some(object_view)) => Usage::of_object(object_view.manifest.size),
             _ => Usage::default(),
         })
     }
@@ -306,7 +306,7 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        upload_id: UploadId,
+        upload: UploadId,
         part_number: u32,
     ) -> Result<u64, QueryError> {
         let response_future = self.query_group(authorizer, |bucket| {
@@ -317,16 +317,16 @@ impl Gateway {
                 IndexQuery::Parts {
                     bucket,
                     key,
-                    upload: upload_id,
-                    after: part_number.saturating_sub(1),
+                    upload,
+                    after_part_number: part_number.saturating_sub(1),
                     limit: 1,
                 },
             )
         });
-        let IndexResponse::Parts(Some(view)) = response_future.await? else {
+        let IndexResponse::Parts(Some(parts_view)) = response_future.await? else {
             return Ok(0);
         };
-        Ok(view
+        Ok(parts_view
             .parts
             .first()
             .filter(|part| part.number == part_number)
@@ -347,8 +347,8 @@ impl Gateway {
         );
         // Lock the bucket's cached usage sample, so that only one request rebalances at a time. Its
         // rebalancing may also leave enough quota for the requests that are waiting for the lock.
-        let sample_lock = self.shared.usage_cache.get_or_insert(scope.clone());
-        let _guard = sample_lock.lock().await;
+        let sample_mutex = self.state.usage_cache.get_or_insert(scope.clone());
+        let _guard = sample_mutex.lock().await;
         match self
             .metadata()
             .allocate_quota(bucket.id, quota, Some((group, extra_usage)))
@@ -371,7 +371,7 @@ impl PendingWrite<'_> {
     fn added_usage(&self) -> Usage {
         match self.destination {
             WriteDestination::Object { .. } => self.required_usage,
-            WriteDestination::Part { .. } => Usage::parts(self.required_usage.bytes),
+            WriteDestination::Part { .. } => Usage::of_parts(self.required_usage.bytes),
         }
     }
 }
@@ -380,9 +380,13 @@ fn exceeds_limit(limit: Option<u64>, current_usage: u64, extra_usage: u64) -> bo
     extra_usage > 0 && limit.is_some_and(|limit| current_usage.saturating_add(extra_usage) > limit)
 }
 
-fn fits(quota: Quota, current_usage: Usage, extra_usage: Usage) -> bool {
-    !exceeds_limit(quota.bytes, current_usage.bytes, extra_usage.bytes)
-        && !exceeds_limit(quota.objects, current_usage.objects, extra_usage.objects)
+fn fits_within_quota(quota: Quota, current_usage: Usage, extra_usage: Usage) -> bool {
+    !exceeds_limit(quota.max_bytes, current_usage.bytes, extra_usage.bytes)
+        && !exceeds_limit(
+            quota.max_objects,
+            current_usage.objects,
+            extra_usage.objects,
+        )
 }
 
 fn quota_exceeded_error(
@@ -399,11 +403,16 @@ fn quota_exceeded_error(
         }
     };
     let (limit, unit, current_usage, extra_usage) =
-        if exceeds_limit(quota.bytes, current_usage.bytes, extra_usage.bytes) {
-            (quota.bytes, "bytes", current_usage.bytes, extra_usage.bytes)
+        if exceeds_limit(quota.max_bytes, current_usage.bytes, extra_usage.bytes) {
+            (
+                quota.max_bytes,
+                "bytes",
+                current_usage.bytes,
+                extra_usage.bytes,
+            )
         } else {
             (
-                quota.objects,
+                quota.max_objects,
                 "objects",
                 current_usage.objects,
                 extra_usage.objects,
@@ -446,7 +455,7 @@ mod tests {
             config.buckets.insert(name, bucket);
         }
         let has_quota = |config: &Config, name: &str| {
-            has_storage_quota(config, Some(&BucketName::new(name).unwrap()))
+            may_have_storage_quota(config, Some(&BucketName::new(name).unwrap()))
         };
         let documents = [(Quota::BUCKET_DOCUMENT_NAME.to_owned(), "bytes=5".to_owned())]
             .into_iter()
@@ -487,8 +496,8 @@ mod tests {
         };
         let bucket = AuthorizedBucket::new(bucket, &Config::default());
         let quota = Quota {
-            bytes: Some(100),
-            objects: Some(3),
+            max_bytes: Some(100),
+            max_objects: Some(3),
             max_buckets: None,
         };
         let current_usage = Usage {
@@ -496,16 +505,20 @@ mod tests {
             bytes: 40,
         };
         assert!(
-            fits(quota, current_usage, Usage::parts(60))
-                && !fits(quota, current_usage, Usage::parts(61))
+            fits_within_quota(quota, current_usage, Usage::of_parts(60))
+                && !fits_within_quota(quota, current_usage, Usage::of_parts(61))
         );
-        assert!(!fits(quota, current_usage, Usage::object(0)));
+        assert!(!fits_within_quota(
+            quota,
+            current_usage,
+            Usage::of_object(0)
+        ));
         let usage_over_quota = Usage {
             objects: 5,
             bytes: 500,
         };
         assert!(
-            fits(quota, usage_over_quota, Usage::default()),
+            fits_within_quota(quota, usage_over_quota, Usage::default()),
             "a replacement that adds nothing fits"
         );
         let error_message = |scope, extra_usage| match quota_exceeded_error(
@@ -518,12 +531,12 @@ mod tests {
             AccessError::QuotaExceeded(text) => text,
             other => panic!("{other}"),
         };
-        let bytes_message = error_message(QuotaScope::Bucket(BucketId(1)), Usage::object(61));
+        let bytes_message = error_message(QuotaScope::Bucket(BucketId(1)), Usage::of_object(61));
         assert!(bytes_message.starts_with(
             "The quota of the bucket photos is 100 bytes: 40 are in use, and this request needs \
              61 more."
         ));
-        let objects_message = error_message(QuotaScope::Owner("ann".into()), Usage::object(5));
+        let objects_message = error_message(QuotaScope::Owner("ann".into()), Usage::of_object(5));
         assert!(objects_message.starts_with(
             "The quota of ann, who owns the bucket photos, is 3 objects: 3 are in use"
         ));

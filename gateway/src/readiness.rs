@@ -59,14 +59,14 @@ impl ReadinessChecker {
             .as_ref()
             .is_none_or(|(_, cached_result)| cached_result.is_ok());
         let result = match probe_metadata(metadata).await {
-            Ok(()) => check_readable(&metadata.map(), &nodes.view_for_writing()),
-            Err((group, reason)) => {
+            Ok(()) => check_enough_shards_reachable(&metadata.map(), &nodes.view_for_writing()),
+            Err((group, error)) => {
                 // The error includes internal network addresses, so it goes only to the log. The
                 // readiness response names just the group.
                 if was_ready {
                     tracing::warn!(
                         %group,
-                        reason = reason.to_string(),
+                        reason = error.to_string(),
                         "this gateway is not ready: a metadata group is not responding"
                     );
                 }
@@ -118,28 +118,28 @@ async fn probe_with_timeout(
 }
 
 /// Checks that the connected nodes hold enough shards to read from at least one placement group.
-fn check_readable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady> {
+fn check_enough_shards_reachable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady> {
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);
     }
-    let is_shard_reachable = |slot: &&Slot| {
-        let mut disks = std::iter::once(&slot.disk).chain(&slot.sources);
+    let is_shard_reachable = |shard_location: &&Slot| {
+        let mut disks = std::iter::once(&shard_location.disk).chain(&shard_location.sources);
         disks.any(|disk| {
             map.node_of(*disk)
-                .is_some_and(|node| health.is_connected(node))
+                .is_some_and(|node| health.is_connected_or_dormant(node))
         })
     };
     let shape = map.shape();
     if map.groups.iter().any(|placement_group| {
-        let slots = shape.shards().map(|index| placement_group.slot(index));
-        slots.filter(is_shard_reachable).count() >= shape.data_shards()
+        let shard_locations = shape.shards().map(|index| placement_group.slot(index));
+        shard_locations.filter(is_shard_reachable).count() >= shape.data_shard_count()
     }) {
         return Ok(());
     }
     let connected_count = map
         .nodes
         .keys()
-        .filter(|node| health.is_connected(**node))
+        .filter(|node| health.is_connected_or_dormant(**node))
         .count();
     Err(NotReady::TooFewNodes {
         connected: connected_count,
@@ -175,7 +175,7 @@ mod tests {
             ..ClusterMap::default()
         };
         assert!(
-            check_readable(&map, &HealthView::all_connected(14))
+            check_enough_shards_reachable(&map, &HealthView::all_connected(14))
                 .unwrap_err()
                 .to_string()
                 .contains("lay-groups")
@@ -183,8 +183,11 @@ mod tests {
         map.groups = vec![PlacementGroup {
             slots: std::array::from_fn(make_slot),
         }];
-        assert_eq!(check_readable(&map, &HealthView::all_connected(10)), Ok(()));
-        let reason = check_readable(&map, &HealthView::all_connected(9))
+        assert_eq!(
+            check_enough_shards_reachable(&map, &HealthView::all_connected(10)),
+            Ok(())
+        );
+        let reason = check_enough_shards_reachable(&map, &HealthView::all_connected(9))
             .unwrap_err()
             .to_string();
         assert!(
@@ -193,7 +196,7 @@ mod tests {
         );
         map.groups[0].slots[13].sources = vec![DiskId(0)];
         assert_eq!(
-            check_readable(&map, &HealthView::all_connected(9)),
+            check_enough_shards_reachable(&map, &HealthView::all_connected(9)),
             Ok(()),
             "a moving shard may still be read from its previous disk"
         );

@@ -4,7 +4,7 @@
 
 use crate::cache::ReadCache;
 use crate::etag::EtagFactory;
-use crate::memory::Memory;
+use crate::memory::MemoryAllocator;
 use crate::nodes::NodeRegistry;
 use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
@@ -25,7 +25,7 @@ use tenfour_remote::import::SharedImportState;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 
 /// Losing a second lease within this time suggests that another gateway has the same name.
-const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
+const REPEATED_LEASE_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
 /// Maximum number of concurrent metadata commits that pin or unpin an object version. A pin keeps
 /// the version's data for an open object handle. A client that disconnects closes all its handles
@@ -43,7 +43,7 @@ pub(crate) struct GatewayState {
     /// gateway's map as outdated.
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: NodeRegistry,
-    pub(crate) memory: Memory,
+    pub(crate) memory: MemoryAllocator,
     pub(crate) cache: ReadCache,
     pub(crate) codec: Arc<dyn Codec>,
     pub(crate) etag_factory: EtagFactory,
@@ -68,7 +68,7 @@ pub(crate) struct GatewayState {
 /// State for replacing a lease that the cluster has ended.
 #[derive(Default)]
 pub(crate) struct LeaseReplacement {
-    is_running: AtomicBool,
+    is_in_progress: AtomicBool,
     /// The last lease that the cluster ended, and when this gateway noticed the loss.
     last_lost_lease: Mutex<Option<(LeaseId, Instant)>>,
 }
@@ -91,7 +91,7 @@ impl GatewayState {
     pub(crate) fn replace_ended_lease(self: &Arc<Self>, ended_lease_id: LeaseId) {
         if self
             .lease_replacement
-            .is_running
+            .is_in_progress
             .swap(true, Ordering::AcqRel)
         {
             return;
@@ -101,7 +101,7 @@ impl GatewayState {
         if self.lease.load().id() != ended_lease_id {
             return self
                 .lease_replacement
-                .is_running
+                .is_in_progress
                 .store(false, Ordering::Release);
         }
         let gateway_state = self.clone();
@@ -119,7 +119,7 @@ impl GatewayState {
             }
             gateway_state
                 .lease_replacement
-                .is_running
+                .is_in_progress
                 .store(false, Ordering::Release);
         });
     }
@@ -134,7 +134,7 @@ impl GatewayState {
             .lock()
             .replace((lease_id, Instant::now()));
         if previous_loss.is_some_and(|(previous_lease_id, lost_at)| {
-            previous_lease_id != lease_id && lost_at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
+            previous_lease_id != lease_id && lost_at.elapsed() < REPEATED_LEASE_LOSS_WINDOW.scaled()
         }) {
             tracing::error!(
                 name,

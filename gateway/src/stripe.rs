@@ -39,7 +39,7 @@ const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
-fn record_start(geometry: StripeGeometry, buffer_position: usize) -> usize {
+fn record_offset(geometry: StripeGeometry, buffer_position: usize) -> usize {
     if geometry.shard_bytes < STAGGER_MIN_SHARD_BYTES {
         0
     } else {
@@ -50,8 +50,8 @@ fn record_start(geometry: StripeGeometry, buffer_position: usize) -> usize {
 /// Returns the buffer size for each shard of a stripe.
 pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> Vec<usize> {
     let record_bytes = payload_offset_bytes(geometry.shard_bytes) + geometry.shard_bytes;
-    (0..geometry.shape.total_shards())
-        .map(|buffer_position| record_start(geometry, buffer_position) + record_bytes)
+    (0..geometry.shape.total_shard_count())
+        .map(|buffer_position| record_offset(geometry, buffer_position) + record_bytes)
         .collect()
 }
 
@@ -92,20 +92,20 @@ pub(crate) enum StripeError {
 }
 
 fn copy_in_chunks(source: &[u8], destination: &mut [u8]) {
-    for (destination, source) in destination
+    for (destination_chunk, source_chunk) in destination
         .chunks_mut(COPY_CHUNK_BYTES)
         .zip(source.chunks(COPY_CHUNK_BYTES))
     {
-        destination.copy_from_slice(source);
+        destination_chunk.copy_from_slice(source_chunk);
     }
 }
 
 impl StripeBuilder {
     /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` if the number of
     /// buffers differs from the number of shards.
-    pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
-        (buffers.len() == geometry.shape.total_shards()).then_some(Self {
-            shard_buffers: buffers,
+    pub(crate) fn new(shard_buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
+        (shard_buffers.len() == geometry.shape.total_shard_count()).then_some(Self {
+            shard_buffers,
             geometry,
             filled_bytes: 0,
         })
@@ -120,7 +120,7 @@ impl StripeBuilder {
         match self
             .shard_buffers
             .get_mut(shard_index)
-            .filter(|_| shard_index < self.geometry.shape.data_shards())
+            .filter(|_| shard_index < self.geometry.shape.data_shard_count())
         {
             Some(buffer) => payload_mut(self.geometry, shard_index, buffer)
                 .get_mut(filled_in_shard..data_range.len())
@@ -170,14 +170,14 @@ impl StripeBuilder {
 
     /// Shrinks the stripe to the data received so far, and redistributes that data over the shorter
     /// shards. Returns `None` if the stripe is empty.
-    pub(crate) fn truncate(mut self) -> Option<Self> {
+    pub(crate) fn shrink_to_filled(mut self) -> Option<Self> {
         let geometry = StripeGeometry::with_shape(self.filled_bytes, self.geometry.shape)?;
         let mut received_data = Vec::with_capacity(self.filled_bytes);
         for (shard_index, buffer) in self
             .shard_buffers
             .iter_mut()
             .enumerate()
-            .take(self.geometry.shape.data_shards())
+            .take(self.geometry.shape.data_shard_count())
         {
             let payload = payload_mut(self.geometry, shard_index, buffer);
             let filled_in_payload = payload.len().min(self.filled_bytes - received_data.len());
@@ -198,15 +198,15 @@ impl StripeBuilder {
 }
 
 /// Returns the range of object data in a shard's buffer.
-fn object_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
-    let start = record_start(geometry, shard_index) + payload_offset_bytes(geometry.shard_bytes);
+fn object_data_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
+    let start = record_offset(geometry, shard_index) + payload_offset_bytes(geometry.shard_bytes);
     start..start + geometry.shard_data_range(shard_index).len()
 }
 
 /// Returns the payload (data or parity, including padding) within a shard's buffer.
 fn payload_mut(geometry: StripeGeometry, buffer_position: usize, buffer: &mut Buffer) -> &mut [u8] {
     let start =
-        record_start(geometry, buffer_position) + payload_offset_bytes(geometry.shard_bytes);
+        record_offset(geometry, buffer_position) + payload_offset_bytes(geometry.shard_bytes);
     buffer
         .get_mut(start..start + geometry.shard_bytes)
         .unwrap_or_default()
@@ -225,9 +225,9 @@ impl EncodedStripe {
         self.shard_buffers
             .iter()
             .enumerate()
-            .take(self.geometry.shape.data_shards())
+            .take(self.geometry.shape.data_shard_count())
             .map(|(shard_index, buffer)| {
-                let range = object_range(self.geometry, shard_index);
+                let range = object_data_range(self.geometry, shard_index);
                 buffer.get(range).unwrap_or_default()
             })
     }
@@ -237,7 +237,7 @@ impl EncodedStripe {
     pub(crate) fn data_block_checksums(&self) -> impl Iterator<Item = u64> {
         self.block_checksums
             .iter()
-            .take(self.geometry.shape.data_shards())
+            .take(self.geometry.shape.data_shard_count())
             .flat_map(|block_checksums| block_checksums.iter().copied())
     }
 
@@ -272,27 +272,33 @@ impl EncodedStripe {
         epoch: Epoch,
     ) -> Result<AddressedStripe, StripeError> {
         let Self {
-            shard_buffers: shards,
+            shard_buffers,
             geometry,
             block_checksums,
-            stripe_id: id,
+            stripe_id,
             digests,
         } = self;
         let header_bytes = payload_offset_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
-        for (buffer_position, (index, mut buffer)) in
-            geometry.shape.shards().zip(shards).enumerate()
+        for (buffer_position, (shard_index, mut buffer)) in
+            geometry.shape.shards().zip(shard_buffers).enumerate()
         {
-            let start = record_start(geometry, buffer_position);
-            let header =
-                build_shard_header(id, geometry, &digests, epoch, index, disks[index.get()]);
+            let start = record_offset(geometry, buffer_position);
+            let header = build_shard_header(
+                stripe_id,
+                geometry,
+                &digests,
+                epoch,
+                shard_index,
+                disks[shard_index.get()],
+            );
             let header_buffer = buffer
                 .get_mut(start..start + header_bytes)
                 .ok_or(StripeError::BufferTooSmall)?;
-            if !header.write(&block_checksums[index.get()], crc64, header_buffer) {
+            if !header.write(&block_checksums[shard_index.get()], crc64, header_buffer) {
                 return Err(StripeError::BufferTooSmall);
             }
-            records[index.get()] = buffer
+            records[shard_index.get()] = buffer
                 .freeze()
                 .slice(start..start + header_bytes + geometry.shard_bytes);
         }
@@ -300,7 +306,7 @@ impl EncodedStripe {
             records,
             geometry,
             block_checksums,
-            stripe_id: id,
+            stripe_id,
             digests,
         })
     }
@@ -325,8 +331,8 @@ impl AddressedStripe {
     }
 
     /// Returns a shard's record, or `None` for a shard that a shortened stripe omits.
-    pub(crate) fn record(&self, index: ShardIndex) -> Option<Frozen> {
-        self.records.get(index.get())?.clone()
+    pub(crate) fn record(&self, shard_index: ShardIndex) -> Option<Frozen> {
+        self.records.get(shard_index.get())?.clone()
     }
 
     /// Returns the object data as one reference-counted slice per data shard, in object order.
@@ -335,7 +341,7 @@ impl AddressedStripe {
         self.records
             .iter()
             .enumerate()
-            .take(self.geometry.shape.data_shards())
+            .take(self.geometry.shape.data_shard_count())
             .filter_map(move |(shard_index, record)| {
                 let data_len = self.geometry.shard_data_range(shard_index).len();
                 record
@@ -347,26 +353,30 @@ impl AddressedStripe {
 
     /// Copies a shard's record to `buffer`, and rewrites the copy's header for `disk` and `epoch`.
     /// Returns the record's length, or `None` if it does not fit.
-    pub(crate) fn copy_record_for(
+    pub(crate) fn copy_record_for_disk(
         &self,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         disk: DiskId,
         epoch: Epoch,
         buffer: &mut [u8],
     ) -> Option<usize> {
-        let record = self.record(index)?;
+        let record = self.record(shard_index)?;
         buffer.get_mut(..record.len())?.copy_from_slice(&record);
         let header = build_shard_header(
             self.stripe_id,
             self.geometry,
             &self.digests,
             epoch,
-            index,
+            shard_index,
             disk,
         );
-        let buffer = buffer.get_mut(..payload_offset_bytes(self.geometry.shard_bytes))?;
+        let header_buffer = buffer.get_mut(..payload_offset_bytes(self.geometry.shard_bytes))?;
         header
-            .write(self.block_checksums.get(index.get())?, crc64, buffer)
+            .write(
+                self.block_checksums.get(shard_index.get())?,
+                crc64,
+                header_buffer,
+            )
             .then_some(record.len())
     }
 }
@@ -376,13 +386,13 @@ fn build_shard_header(
     geometry: StripeGeometry,
     digests: &[Digest; TOTAL_SHARDS],
     epoch: Epoch,
-    index: ShardIndex,
+    shard_index: ShardIndex,
     disk: DiskId,
 ) -> ShardHeader {
-    let digest = digests[index.get()];
+    let digest = digests[shard_index.get()];
     ShardHeader {
         stripe: stripe_id,
-        index,
+        index: shard_index,
         payload_bytes: geometry.shard_bytes as u32,
         epoch,
         disk,
@@ -514,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_a_long_stripe_yields() {
+    fn encoding_a_long_stripe_yields_to_other_tasks() {
         let config = DomainConfig::new(
             Provider::Shm,
             "turns-test",
@@ -546,7 +556,7 @@ mod tests {
                 (new_builder(data_bytes), new_builder(10 << 20));
             exact_size_stripe.append(&bytes);
             truncated_stripe.append(&bytes);
-            let truncated_stripe = truncated_stripe.truncate().unwrap();
+            let truncated_stripe = truncated_stripe.shrink_to_filled().unwrap();
             assert!(truncated_stripe.is_full());
             let [exact_size_stripe, truncated_stripe] =
                 [exact_size_stripe, truncated_stripe].map(|builder| {
@@ -566,7 +576,7 @@ mod tests {
                 );
             }
         }
-        assert!(new_builder(10).truncate().is_none());
+        assert!(new_builder(10).shrink_to_filled().is_none());
     }
 
     #[test]
@@ -575,11 +585,11 @@ mod tests {
         let index = ShardIndex::new(11).unwrap();
         let mut buffer = vec![0xee; 1 << 20];
         assert_eq!(
-            stripe.copy_record_for(index, DiskId(77), Epoch(10), &mut buffer[..100]),
+            stripe.copy_record_for_disk(index, DiskId(77), Epoch(10), &mut buffer[..100]),
             None
         );
         let record_bytes = stripe
-            .copy_record_for(index, DiskId(77), Epoch(10), &mut buffer)
+            .copy_record_for_disk(index, DiskId(77), Epoch(10), &mut buffer)
             .unwrap();
         let copied_record = &buffer[..record_bytes];
         let (original_header, copied_header) = (

@@ -22,14 +22,14 @@ impl Gateway {
     pub async fn count_intact_shards(&self, stripe_rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
         let mut shards_by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
-        for (stripe_position, row) in stripe_rows.iter().enumerate() {
-            for index in row.shards() {
-                for disk in map.shard_locations(row, index) {
+        for (stripe_position, stripe_row) in stripe_rows.iter().enumerate() {
+            for shard_index in stripe_row.shards() {
+                for disk in map.shard_locations(stripe_row, shard_index) {
                     let shard = ShardRef {
-                        stripe: row.id,
-                        index,
+                        stripe: stripe_row.id,
+                        index: shard_index,
                         disk,
-                        digest: row.digests[index.get()],
+                        digest: stripe_row.digests[shard_index.get()],
                     };
                     if let Some(node) = map.node_of(disk) {
                         shards_by_node
@@ -42,14 +42,14 @@ impl Gateway {
         }
         let verify_futures = shards_by_node
             .iter()
-            .map(|(node, shards)| verify_shards_on_node(&self.shared.nodes, *node, shards));
-        let mut intact_flags = vec![[false; 14]; stripe_rows.len()];
-        for (stripe_position, index) in join_all(verify_futures).await.into_iter().flatten() {
-            if let Some(flags) = intact_flags.get_mut(stripe_position) {
-                flags[index.get()] = true;
+            .map(|(node, shards)| verify_shards_on_node(&self.state.nodes, *node, shards));
+        let mut intact_flags_by_stripe = vec![[false; 14]; stripe_rows.len()];
+        for (stripe_position, shard_index) in join_all(verify_futures).await.into_iter().flatten() {
+            if let Some(flags) = intact_flags_by_stripe.get_mut(stripe_position) {
+                flags[shard_index.get()] = true;
             }
         }
-        intact_flags
+        intact_flags_by_stripe
             .iter()
             .map(|flags| flags.iter().filter(|is_intact| **is_intact).count())
             .collect()

@@ -70,11 +70,11 @@ impl<D: Device> DeviceCodec<D> {
     }
 
     /// Submits a stripe to the device, or returns `None` if no slot is free or the device is
-    /// disabled. `source_shard` returns a shard's bytes by its index in the stripe.
+    /// disabled. `shard_at_index` returns a shard's bytes by its index in the stripe.
     fn try_submit<'a>(
         &self,
-        work: StripeOperation,
-        source_shard: impl Fn(usize) -> &'a [u8],
+        operation: StripeOperation,
+        shard_at_index: impl Fn(usize) -> &'a [u8],
     ) -> Option<PendingJob<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters
@@ -82,28 +82,34 @@ impl<D: Device> DeviceCodec<D> {
                 .fetch_add(1, Ordering::Relaxed);
             return None;
         };
-        let shard_bytes = source_shard(work.sources[0]).len();
+        let shard_bytes = shard_at_index(operation.sources[0]).len();
         let mut input_locations = [InputLocation::Staged; DATA_SHARDS];
         let staging_buffers = slot.inputs().chunks_exact_mut(shard_bytes);
-        for ((input, buffer), source_index) in input_locations
+        for ((input_location, staging_buffer), source_index) in input_locations
             .iter_mut()
             .zip(staging_buffers)
-            .zip(work.sources)
+            .zip(operation.sources)
         {
-            match self.engine.registrations().find(source_shard(source_index)) {
-                Some(registered_slice) => *input = InputLocation::Registered(registered_slice),
-                None => buffer.copy_from_slice(source_shard(source_index)),
+            match self
+                .engine
+                .registrations()
+                .find(shard_at_index(source_index))
+            {
+                Some(registered_slice) => {
+                    *input_location = InputLocation::Registered(registered_slice);
+                }
+                None => staging_buffer.copy_from_slice(shard_at_index(source_index)),
             }
         }
         Some(self.engine.submit(StripeJob {
-            work,
+            work: operation,
             shard_bytes,
             input_locations,
             slot,
         }))
     }
 
-    /// Waits for the device, verifies its output shards, and copies them to `outputs`. Also writes
+    /// Waits for the device, verifies its output shards, and copies them to `output_buffers`. Also writes
     /// their block CRCs to `checksums`, if given. If a shard does not fold to its entry in
     /// `expected_lines`, the device is disabled.
     ///
@@ -112,7 +118,7 @@ impl<D: Device> DeviceCodec<D> {
     fn wait_and_copy_verified<'a>(
         &self,
         pending_job: &PendingJob<D::Slot>,
-        outputs: impl Iterator<Item = &'a mut [u8]>,
+        output_buffers: impl Iterator<Item = &'a mut [u8]>,
         expected_lines: &[FoldedLine],
         checksums: Option<&mut [BlockSums]>,
     ) -> bool {
@@ -128,7 +134,7 @@ impl<D: Device> DeviceCodec<D> {
             .zip(expected_lines)
             .all(|(shard, expected_line)| fold_shard(shard, checksums.next()) == *expected_line);
         if is_correct {
-            for (output, device_output) in outputs.zip(device_outputs()) {
+            for (output, device_output) in output_buffers.zip(device_outputs()) {
                 output.copy_from_slice(device_output);
             }
             self.counters.stripes.fetch_add(1, Ordering::Relaxed);
@@ -150,11 +156,13 @@ impl<D: Device> DeviceCodec<D> {
     }
 }
 
-/// Whether `shard_bytes` is a valid shard size that fits in a slot, and all `lengths` equal it.
-fn fits_in_slot(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
+/// Whether `shard_bytes` is a valid shard size that fits in a slot, and all `shard_lengths` equal it.
+fn fits_in_slot(shard_bytes: usize, shard_lengths: impl IntoIterator<Item = usize>) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&shard_bytes)
         && shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
-        && lengths.into_iter().all(|length| length == shard_bytes)
+        && shard_lengths
+            .into_iter()
+            .all(|length| length == shard_bytes)
 }
 
 /// Plans a reconstruction. Returns `None` if no shard is requested, if the arguments are invalid
@@ -163,17 +171,17 @@ fn plan_rebuild(
     present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
     rebuild_buffers: &[(usize, &mut [u8])],
 ) -> Option<StripeOperation> {
-    let lengths = || present_shards.iter().flatten().map(|shard| shard.len());
-    let shard_bytes = lengths().next()?;
+    let present_shard_lengths = || present_shards.iter().flatten().map(|shard| shard.len());
+    let shard_bytes = present_shard_lengths().next()?;
     let requested_indices: Vec<usize> = rebuild_buffers.iter().map(|(index, _)| *index).collect();
     let is_missing_and_not_duplicate = |(position, index): (usize, &usize)| {
         present_shards.get(*index).is_some_and(Option::is_none)
             && !requested_indices[..position].contains(index)
     };
-    let is_well_formed = lengths().count() >= DATA_SHARDS
+    let is_well_formed = present_shard_lengths().count() >= DATA_SHARDS
         && fits_in_slot(
             shard_bytes,
-            lengths().chain(rebuild_buffers.iter().map(|(_, buffer)| buffer.len())),
+            present_shard_lengths().chain(rebuild_buffers.iter().map(|(_, buffer)| buffer.len())),
         )
         && requested_indices
             .iter()
@@ -206,11 +214,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
         parity: &mut [&mut [u8]; PARITY_SHARDS],
         checksums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
-        let lengths = data
+        let shard_lengths = data
             .iter()
             .map(|shard| shard.len())
             .chain(parity.iter().map(|shard| shard.len()));
-        let submission = match fits_in_slot(data[0].len(), lengths) {
+        let submission = match fits_in_slot(data[0].len(), shard_lengths) {
             true => self.try_submit(StripeOperation::encode(), |shard_index| data[shard_index]),
             false => None,
         };
@@ -231,10 +239,10 @@ impl<D: Device> Codec for DeviceCodec<D> {
             &mut expected_line_slices,
             None,
         )?;
-        let outputs = parity.iter_mut().map(|shard| &mut **shard);
+        let output_buffers = parity.iter_mut().map(|shard| &mut **shard);
         if self.wait_and_copy_verified(
             &pending_job,
-            outputs,
+            output_buffers,
             &expected_output_lines,
             parity_checksums,
         ) {
@@ -248,11 +256,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
         present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let Some(work) = plan_rebuild(present_shards, rebuild_buffers) else {
+        let Some(operation) = plan_rebuild(present_shards, rebuild_buffers) else {
             return self.cpu_codec.reconstruct(present_shards, rebuild_buffers);
         };
-        let source_indices = work.sources;
-        let Some(pending_job) = self.try_submit(work, |shard_index| {
+        let source_indices = operation.sources;
+        let Some(pending_job) = self.try_submit(operation, |shard_index| {
             present_shards[shard_index].unwrap_or_default()
         }) else {
             return self.cpu_codec.reconstruct(present_shards, rebuild_buffers);
@@ -273,8 +281,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
                 .map(|line| line.as_ref().map(|line| &line[..])),
             &mut line_rebuild_buffers,
         )?;
-        let outputs = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
-        if self.wait_and_copy_verified(&pending_job, outputs, &expected_output_lines, None) {
+        let output_buffers = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
+        if self.wait_and_copy_verified(&pending_job, output_buffers, &expected_output_lines, None) {
             return Ok(());
         }
         self.cpu_codec.reconstruct(present_shards, rebuild_buffers)

@@ -1,6 +1,5 @@
 //! Deprecated names from release 0.1.0. Programs that use them must keep compiling.
 
-use crate::measure::BenchmarkResult;
 use crate::{
     CudaRegion, DeviceError, DeviceInfo, DeviceMemory, DmaBuf, DmaBufExportError, Gpu,
     KernelModule, StripeCost,
@@ -21,10 +20,6 @@ pub type Module = KernelModule;
 /// Former name of [`DmaBufExportError`].
 #[deprecated(note = "renamed to `DmaBufExportError`")]
 pub type NotShared = DmaBufExportError;
-
-/// Former name of [`BenchmarkResult`].
-#[deprecated(note = "renamed to `BenchmarkResult`")]
-pub type Row = BenchmarkResult;
 
 impl CudaRegion {
     /// Former name of [`Self::export_dma_buf`].

@@ -82,19 +82,26 @@ pub(crate) enum InputLocation {
 /// Groups the jobs by operation, which means by kernel and coefficients. The groups are in order of
 /// first appearance. `slot_address` takes a job's index and slot, and returns the slot's start
 /// address.
-pub(crate) fn group_by_work<S>(
+pub(crate) fn group_by_operation<S>(
     jobs: &[StripeJob<S>],
     slot_address: impl Fn(usize, &S) -> u64,
 ) -> Vec<(StripeOperation, Vec<Stripe>)> {
-    let mut groups: Vec<(StripeOperation, Vec<Stripe>)> = Vec::new();
-    for (index, job) in jobs.iter().enumerate() {
-        let stripe = Stripe::for_work(slot_address(index, &job.slot), job.shard_bytes, &job.work);
-        match groups.iter_mut().find(|(work, _)| *work == job.work) {
+    let mut stripes_by_operation: Vec<(StripeOperation, Vec<Stripe>)> = Vec::new();
+    for (job_index, job) in jobs.iter().enumerate() {
+        let stripe = Stripe::for_operation(
+            slot_address(job_index, &job.slot),
+            job.shard_bytes,
+            &job.work,
+        );
+        match stripes_by_operation
+            .iter_mut()
+            .find(|(operation, _)| *operation == job.work)
+        {
             Some((_, stripes)) => stripes.push(stripe),
-            None => groups.push((job.work.clone(), vec![stripe])),
+            None => stripes_by_operation.push((job.work.clone(), vec![stripe])),
         }
     }
-    groups
+    stripes_by_operation
 }
 
 /// Why a device is unavailable or was disabled.
@@ -115,7 +122,9 @@ pub enum DeviceError {
     #[error("the GPU timed out after {} ms", .0.as_millis())]
     Hung(Duration),
     /// The device's output does not match the CPU's.
-    #[error("GPU kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards")]
+    #[error(
+        "GPU kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards"
+    )]
     Wrong {
         /// Name of the kernel.
         kernel: &'static str,
@@ -138,17 +147,17 @@ pub enum DeviceError {
     Thread(String),
 }
 
-fn memory_error_message(stripes: usize, shard_bytes: usize, buffer_bytes: usize) -> String {
-    if stripes == 0 {
+fn memory_error_message(stripe_count: usize, shard_bytes: usize, buffer_bytes: usize) -> String {
+    if stripe_count == 0 {
         format!("the GPU memory copy needs {shard_bytes} bytes, but the buffer has {buffer_bytes}")
     } else if shard_bytes == 0 || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES) {
         format!("the shard size {shard_bytes} is not a positive multiple of {SHARD_ALIGN_BYTES}")
     } else {
-        let needed_bytes = stripes
+        let needed_bytes = stripe_count
             .saturating_mul(shard_bytes)
             .saturating_mul(TOTAL_SHARDS);
         format!(
-            "{stripes} stripes of {shard_bytes}-byte shards need {needed_bytes} bytes, but the \
+            "{stripe_count} stripes of {shard_bytes}-byte shards need {needed_bytes} bytes, but the \
              buffer has {buffer_bytes}"
         )
     }
@@ -236,19 +245,19 @@ mod tests {
 
     #[test]
     fn memory_error_names_its_cause() {
-        for (stripes, shard_bytes, cause) in [
+        for (stripe_count, shard_bytes, expected_text) in [
             (2, 64, "need 1792 bytes"),
             (2, 0, "shard size 0 "),
             (2, 65, "shard size 65 "),
             (0, 1001, "copy needs 1001 bytes"),
         ] {
             let message = DeviceError::Memory {
-                stripes,
+                stripes: stripe_count,
                 shard_bytes,
                 bytes: 1000,
             }
             .to_string();
-            assert!(message.contains(cause), "{message}");
+            assert!(message.contains(expected_text), "{message}");
         }
     }
 }

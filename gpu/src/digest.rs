@@ -33,10 +33,10 @@ pub(crate) fn finish_digest(
     if chaining_values.is_empty() {
         return *blake3::hash(last_subtree).as_bytes();
     }
-    let offset = (chaining_values.len() * SUBTREE_BYTES) as u64;
+    let last_subtree_offset = (chaining_values.len() * SUBTREE_BYTES) as u64;
     chaining_values.push(
         blake3::Hasher::new()
-            .set_input_offset(offset)
+            .set_input_offset(last_subtree_offset)
             .update(last_subtree)
             .finalize_non_root(),
     );
@@ -81,7 +81,7 @@ mod tests {
             .collect();
         for length in (0..=9).flat_map(|count| [count * SUBTREE_BYTES, count * SUBTREE_BYTES + 1]) {
             let bytes = &bytes[..length];
-            let (full_subtrees, last_subtree) =
+            let (device_subtrees, last_subtree) =
                 bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
             let subtree_chaining_value = |(subtree_index, subtree)| {
                 blake3::Hasher::new()
@@ -89,7 +89,7 @@ mod tests {
                     .update(subtree)
                     .finalize_non_root()
             };
-            let chaining_values = full_subtrees
+            let chaining_values = device_subtrees
                 .chunks(SUBTREE_BYTES)
                 .enumerate()
                 .map(subtree_chaining_value)

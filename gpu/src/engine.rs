@@ -85,7 +85,8 @@ impl<D: Device> DeviceEngine<D> {
         });
         let (open_tx, open_rx) = sync_channel(1);
         let thread_shared = shared.clone();
-        let thread_body = move || match catch_driver_panic(|| allocate_slots(open_device()?)) {
+        let run_engine_thread = move || match catch_driver_panic(|| allocate_slots(open_device()?))
+        {
             Err(error) => drop(open_tx.send(Err(error))),
             Ok((device, slots)) => {
                 thread_shared.state.lock().free_slots = slots;
@@ -105,16 +106,16 @@ impl<D: Device> DeviceEngine<D> {
         };
         thread::Builder::new()
             .name("tenfour-gpu".to_owned())
-            .spawn(thread_body)
+            .spawn(run_engine_thread)
             .map_err(|error| DeviceError::Thread(error.to_string()))?;
         let open_timeout = open_timeout.scaled();
-        let (device_name, registrations) = open_rx
+        let (device_name, registered_ranges) = open_rx
             .recv_timeout(open_timeout)
             .unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
         Ok(Self {
             shared,
             device_name,
-            registrations,
+            registrations: registered_ranges,
         })
     }
 
@@ -136,7 +137,7 @@ impl<D: Device> DeviceEngine<D> {
     }
 
     /// Returns the error that disabled the device, if any.
-    pub(crate) fn failure(&self) -> Option<DeviceError> {
+    pub(crate) fn disable_reason(&self) -> Option<DeviceError> {
         self.shared.state.lock().disable_reason.clone()
     }
 
@@ -183,7 +184,7 @@ impl<D: Device> DeviceEngine<D> {
                 RecvTimeoutError::Disconnected => Err(error),
             });
         match result {
-            Ok(job) if self.failure().is_some() => {
+            Ok(job) if self.disable_reason().is_some() => {
                 self.release_slot(job.slot);
                 None
             }
@@ -220,7 +221,7 @@ impl<D: Device> fmt::Debug for DeviceEngine<D> {
         formatter
             .debug_struct("Engine")
             .field("name", &self.device_name)
-            .field("failure", &self.failure())
+            .field("failure", &self.disable_reason())
             .finish()
     }
 }

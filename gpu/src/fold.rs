@@ -68,8 +68,9 @@ mod tests {
         for shard_bytes in [64, 16_384, 16_384 + 128, 300 * 64] {
             let shards = random_stripe(shard_bytes, 3);
             let folded_data = data_shards(&shards).map(|shard| fold_shard(shard, None));
-            let mut expected = [[0; SHARD_ALIGN_BYTES]; 4];
-            let mut expected_line_slices = expected.each_mut().map(|line| &mut line[..]);
+            let mut expected_parity_lines = [[0; SHARD_ALIGN_BYTES]; 4];
+            let mut expected_line_slices =
+                expected_parity_lines.each_mut().map(|line| &mut line[..]);
             best_codec()
                 .encode(
                     &folded_data.each_ref().map(|line| &line[..]),
@@ -77,7 +78,7 @@ mod tests {
                     None,
                 )
                 .unwrap();
-            for (shard, expected_line) in shards[10..].iter().zip(expected) {
+            for (shard, expected_line) in shards[10..].iter().zip(expected_parity_lines) {
                 let mut checksums = BlockSums::new();
                 assert_eq!(
                     (fold_shard(shard, Some(&mut checksums)), checksums),

@@ -58,8 +58,8 @@ impl Gpu {
         Self::detect()
     }
 
-    fn require_device(probe: Probe) -> Result<Probe, OpenError> {
-        let reason = match &probe {
+    fn require_device(probe_result: Probe) -> Result<Probe, OpenError> {
+        let reason = match &probe_result {
             Probe {
                 driver: Err(reason),
                 ..
@@ -67,11 +67,11 @@ impl Gpu {
             Probe { devices, .. } if devices.is_empty() => {
                 "the CUDA driver reports no devices".to_owned()
             }
-            _ => return Ok(probe),
+            _ => return Ok(probe_result),
         };
         Err(OpenError {
             reason,
-            found: probe,
+            found: probe_result,
         })
     }
 
@@ -107,14 +107,14 @@ impl Gpu {
         })?;
         let counters = Arc::<OffloadCounters>::default();
         let codec = DeviceCodec::new(engine, cpu_codec, counters.clone());
-        let selector = Arc::new(CodecSelector::new(
+        let codec_selector = Arc::new(CodecSelector::new(
             codec,
             policy,
             processor_count,
             counters.clone(),
         ));
         Ok(Self {
-            selector,
+            selector: codec_selector,
             module,
             counters,
         })
@@ -136,7 +136,7 @@ impl Gpu {
     /// Returns the error that disabled the device, if any.
     #[must_use]
     pub fn failure(&self) -> Option<DeviceError> {
-        self.selector.codec().engine().failure()
+        self.selector.codec().engine().disable_reason()
     }
 
     /// Former name of [`Self::failure`].
@@ -155,16 +155,16 @@ impl Gpu {
         start_address: usize,
         bytes: usize,
     ) -> Result<(), DeviceError> {
-        let (module, registrations) = (
+        let (module, registered_ranges) = (
             self.module.clone(),
             self.selector.codec().engine().registrations().clone(),
         );
         // Registration faults in every page, so it takes longer for larger ranges.
         let extra_timeout = REGISTER_TIMEOUT_PER_GIB * (bytes >> 30) as u32;
-        self.call_driver(extra_timeout, move || {
+        self.call_driver_with_timeout(extra_timeout, move || {
             ffi::register(
                 &module,
-                &registrations,
+                &registered_ranges,
                 Box::new(owner),
                 start_address,
                 bytes,
@@ -175,7 +175,7 @@ impl Gpu {
     /// Runs `driver_call` on a separate thread, and waits for at most `STARTUP_TIMEOUT` plus
     /// `extra_timeout`. A timeout disables the device. Fails without running `driver_call` if the device
     /// is already disabled.
-    fn call_driver<T: Send + 'static>(
+    fn call_driver_with_timeout<T: Send + 'static>(
         &self,
         extra_timeout: Duration,
         driver_call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
@@ -243,7 +243,7 @@ impl Gpu {
         let engine = self.selector.codec().engine();
         let mut metrics = self.counters.snapshot().to_vec();
         metrics.push(("gpu_batches", engine.batch_count()));
-        metrics.push(("gpu_lost", u64::from(engine.failure().is_some())));
+        metrics.push(("gpu_lost", u64::from(engine.disable_reason().is_some())));
         metrics
     }
 
@@ -257,7 +257,7 @@ impl Gpu {
     /// Allocates device memory, for encoding data that is already on the device.
     pub fn allocate_device_memory(&self, bytes: usize) -> Result<DeviceMemory, DeviceError> {
         let module = self.module.clone();
-        self.call_driver(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
+        self.call_driver_with_timeout(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
     }
 
     /// Returns the CUDA module that holds the erasure coding kernels.
@@ -285,18 +285,18 @@ impl Gpu {
                 continue; // The shard does not fit in the engine's stripe buffers.
             }
             let mut pinned_stripes = self.allocate_pinned(SLOT_COUNT)?;
-            let mut host_memory = vec![vec![0xa5; MEASURED_STRIPE_BYTES_MAX]; SLOT_COUNT];
+            let mut pageable_stripes = vec![vec![0xa5; MEASURED_STRIPE_BYTES_MAX]; SLOT_COUNT];
             for caller_count in [1, SLOT_COUNT] {
                 let mut registered_buffers: Vec<&mut [u8]> =
-                    pinned_stripes.buffers().take(caller_count).collect();
-                let mut host_buffers: Vec<&mut [u8]> = host_memory
+                    pinned_stripes.buffers_mut().take(caller_count).collect();
+                let mut pageable_buffers: Vec<&mut [u8]> = pageable_stripes
                     .iter_mut()
                     .take(caller_count)
                     .map(|memory| &mut memory[..])
                     .collect();
                 for (memory_kind, buffers) in [
                     ("registered", &mut registered_buffers),
-                    ("host", &mut host_buffers),
+                    ("host", &mut pageable_buffers),
                 ] {
                     for (operation_name, with_checksums) in
                         [("encode", false), ("encode+crc", true)]
@@ -330,36 +330,37 @@ impl Gpu {
         shard_bytes: usize,
         duration: Duration,
     ) -> Result<Vec<BenchmarkResult>, DeviceError> {
-        let mut memory = DeviceMemory::new(&self.module, BENCH_BUFFER_BYTES)?;
+        let mut device_memory = DeviceMemory::new(&self.module, BENCH_BUFFER_BYTES)?;
         let copy_bytes = BENCH_BUFFER_BYTES / 2;
-        let (copy_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
+        let (copy_count, elapsed) = repeat_launches(&mut device_memory, duration, |memory| {
             memory.launch_copy(copy_bytes)
         })?;
         let copy_gb_per_s =
             2.0 * copy_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
         let stripe_count = (BENCH_BUFFER_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
-        let present_without_first_shards = |lost_shard_count: usize| {
+        let presence_after_losing_first = |lost_shard_count: usize| {
             std::array::from_fn(|shard_index| shard_index >= lost_shard_count)
         };
         let operations = [
             ("encode", Some(StripeOperation::encode()), TOTAL_SHARDS),
             (
                 "reconstruct1",
-                StripeOperation::rebuild(present_without_first_shards(1), &[0]),
+                StripeOperation::rebuild(presence_after_losing_first(1), &[0]),
                 DATA_SHARDS + 1,
             ),
             (
                 "reconstruct4",
-                StripeOperation::rebuild(present_without_first_shards(4), &[0, 1, 2, 3]),
+                StripeOperation::rebuild(presence_after_losing_first(4), &[0, 1, 2, 3]),
                 TOTAL_SHARDS,
             ),
         ];
         let mut rows = Vec::new();
-        for (operation_name, work, accessed_shard_count) in operations {
-            let Some(work) = work else { continue };
-            let (launch_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
-                memory.launch(stripe_count, shard_bytes, &work)
-            })?;
+        for (operation_name, operation, accessed_shard_count) in operations {
+            let Some(operation) = operation else { continue };
+            let (launch_count, elapsed) =
+                repeat_launches(&mut device_memory, duration, |memory| {
+                    memory.launch(stripe_count, shard_bytes, &operation)
+                })?;
             let gb_per_s =
                 measure::gb_per_s(launch_count * stripe_count as u64, shard_bytes, elapsed);
             let bandwidth_fraction =
@@ -385,16 +386,16 @@ impl Gpu {
         };
         for _ in 0..stripe_count {
             let module = self.module.clone();
-            let mut memory = self.call_driver(Duration::ZERO, move || {
+            let mut stripe_buffer = self.call_driver_with_timeout(Duration::ZERO, move || {
                 PinnedMemory::new(module.context(), MEASURED_STRIPE_BYTES_MAX)
             })?;
-            memory.fill(0xa5);
+            stripe_buffer.fill(0xa5);
             self.selector.codec().engine().registrations().add(
-                memory.as_ptr().addr(),
+                stripe_buffer.as_ptr().addr(),
                 MEASURED_STRIPE_BYTES_MAX,
                 (),
             );
-            pinned_stripes.stripes.push(memory);
+            pinned_stripes.stripes.push(stripe_buffer);
         }
         Ok(pinned_stripes)
     }
@@ -403,19 +404,19 @@ impl Gpu {
 /// Repeats `launch` for `duration`. Waits for the device after every few launches, so that no wait
 /// comes near `BATCH_TIMEOUT`. Returns the number of launches and the elapsed time.
 fn repeat_launches(
-    memory: &mut DeviceMemory,
+    device_memory: &mut DeviceMemory,
     duration: Duration,
     launch: impl Fn(&mut DeviceMemory) -> Result<(), DeviceError>,
 ) -> Result<(u64, Duration), DeviceError> {
     const LAUNCHES_PER_WAIT: u64 = 16;
-    launch(memory)?;
-    memory.finish()?;
+    launch(device_memory)?;
+    device_memory.finish()?;
     let (started_at, mut launch_count) = (Instant::now(), 0);
     while started_at.elapsed() < duration {
         for _ in 0..LAUNCHES_PER_WAIT {
-            launch(memory)?;
+            launch(device_memory)?;
         }
-        memory.finish()?;
+        device_memory.finish()?;
         launch_count += LAUNCHES_PER_WAIT;
     }
     Ok((launch_count, started_at.elapsed()))
@@ -442,7 +443,7 @@ impl PinnedStripes<'_> {
             .unwrap_or_default()
     }
 
-    fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
+    fn buffers_mut(&mut self) -> impl Iterator<Item = &mut [u8]> {
         self.stripes.iter_mut().map(|memory| &mut **memory)
     }
 }
@@ -450,11 +451,11 @@ impl PinnedStripes<'_> {
 impl Drop for PinnedStripes<'_> {
     fn drop(&mut self) {
         let engine = self.gpu.selector.codec().engine();
-        for memory in self.stripes.drain(..) {
-            engine.registrations().remove(memory.as_ptr().addr());
-            if engine.failure().is_some() {
+        for stripe_buffer in self.stripes.drain(..) {
+            engine.registrations().remove(stripe_buffer.as_ptr().addr());
+            if engine.disable_reason().is_some() {
                 // A hung device may still read the memory, and freeing it would block.
-                std::mem::forget(memory);
+                std::mem::forget(stripe_buffer);
             }
         }
     }

@@ -20,7 +20,7 @@ pub(crate) struct RegisteredRanges(Arc<RwLock<Vec<RegisteredRange>>>);
 
 struct RegisteredRange {
     start_address: usize,
-    bytes: usize,
+    size_bytes: usize,
     _owner: Box<dyn Any + Send + Sync>,
 }
 
@@ -33,10 +33,15 @@ pub(crate) struct RegisteredSlice {
 impl RegisteredRanges {
     /// Adds a range. `owner` is dropped when the range is removed, and must keep the range
     /// registered with the driver until then.
-    pub(crate) fn add(&self, start_address: usize, bytes: usize, owner: impl Any + Send + Sync) {
+    pub(crate) fn add(
+        &self,
+        start_address: usize,
+        size_bytes: usize,
+        owner: impl Any + Send + Sync,
+    ) {
         self.0.write().push(RegisteredRange {
             start_address,
-            bytes,
+            size_bytes,
             _owner: Box::new(owner),
         });
     }
@@ -59,7 +64,9 @@ impl RegisteredRanges {
         let contains_slice = |range: &RegisteredRange| {
             address
                 .checked_sub(range.start_address)
-                .is_some_and(|offset| offset <= range.bytes && range.bytes - offset >= slice.len())
+                .is_some_and(|offset| {
+                    offset <= range.size_bytes && range.size_bytes - offset >= slice.len()
+                })
         };
         self.0
             .read()
@@ -77,7 +84,7 @@ impl fmt::Debug for RegisteredRanges {
             .entries(
                 ranges
                     .iter()
-                    .map(|range| (range.start_address, range.bytes)),
+                    .map(|range| (range.start_address, range.size_bytes)),
             )
             .finish()
     }
@@ -90,18 +97,18 @@ mod tests {
     #[test]
     fn finds_only_registered_ranges() {
         let memory = [0_u8; 100];
-        let registrations = RegisteredRanges::default();
-        assert!(registrations.find(&memory[10..20]).is_none());
-        registrations.add(memory[10..].as_ptr().addr(), 50, ());
+        let registered_ranges = RegisteredRanges::default();
+        assert!(registered_ranges.find(&memory[10..20]).is_none());
+        registered_ranges.add(memory[10..].as_ptr().addr(), 50, ());
         assert_eq!(
-            registrations.find(&memory[10..60]).unwrap().address,
+            registered_ranges.find(&memory[10..60]).unwrap().address,
             memory[10..].as_ptr().addr()
         );
-        assert!(registrations.find(&memory[59..60]).is_some());
-        assert!(registrations.find(&memory[9..20]).is_none());
-        assert!(registrations.find(&memory[59..61]).is_none());
-        assert!(registrations.find(&memory[80..90]).is_none());
-        registrations.remove(memory[10..].as_ptr().addr());
-        assert!(registrations.find(&memory[10..20]).is_none());
+        assert!(registered_ranges.find(&memory[59..60]).is_some());
+        assert!(registered_ranges.find(&memory[9..20]).is_none());
+        assert!(registered_ranges.find(&memory[59..61]).is_none());
+        assert!(registered_ranges.find(&memory[80..90]).is_none());
+        registered_ranges.remove(memory[10..].as_ptr().addr());
+        assert!(registered_ranges.find(&memory[10..20]).is_none());
     }
 }

@@ -15,9 +15,6 @@ use crate::codec::DeviceCodec;
 use crate::device::Device;
 use crate::selector::{Costs, Operation, StripeCost};
 
-#[allow(deprecated, reason = "re-exports the deprecated names")]
-pub use crate::deprecated::Row;
-
 /// Shard sizes that are measured. Any other size is assumed to cost the same as the next smaller
 /// measured size.
 const MEASURED_SHARD_SIZES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
@@ -73,9 +70,9 @@ impl<'a> StripeBuffer<'a> {
         let mut data_shards = data.chunks_exact(self.shard_bytes);
         let data: [&[u8]; DATA_SHARDS] =
             std::array::from_fn(|_| data_shards.next().unwrap_or_default());
-        let mut data_shards = parity.chunks_exact_mut(self.shard_bytes);
+        let mut parity_shards = parity.chunks_exact_mut(self.shard_bytes);
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
-            std::array::from_fn(|_| data_shards.next().unwrap_or_default());
+            std::array::from_fn(|_| parity_shards.next().unwrap_or_default());
         codec.encode(
             &data,
             &mut parity,
@@ -86,12 +83,12 @@ impl<'a> StripeBuffer<'a> {
     /// Reconstructs the first shard from the others.
     fn rebuild_first_shard(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
         let (first_shard, other_shards) = self.memory.split_at_mut(self.shard_bytes);
-        let mut shards = other_shards.chunks_exact(self.shard_bytes);
+        let mut other_shard_iter = other_shards.chunks_exact(self.shard_bytes);
         let present_shards = std::array::from_fn(|shard_index| {
             if shard_index == 0 {
                 None
             } else {
-                shards.next()
+                other_shard_iter.next()
             }
         });
         codec.reconstruct(&present_shards, &mut [(0, first_shard)])
@@ -146,7 +143,7 @@ pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
     stripe_buffer: &mut [u8],
 ) -> Result<Costs, CodecError> {
-    let mut costs = Vec::new();
+    let mut cost_entries = Vec::new();
     let is_registered = codec.is_registered(stripe_buffer);
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in MEASURED_SHARD_SIZES {
@@ -155,16 +152,16 @@ pub(crate) fn measure_costs<D: Device>(
                 (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..ROUND_COUNT {
                 cpu_latencies.push(stripe.measure_round(&**codec.cpu(), operation)?.0);
-                let (latency, cpu_time) = stripe.measure_round(codec, operation)?;
-                device_latencies.push(latency);
-                offload_cpu_times.push(cpu_time);
+                let (device_latency, offload_cpu_time) = stripe.measure_round(codec, operation)?;
+                device_latencies.push(device_latency);
+                offload_cpu_times.push(offload_cpu_time);
             }
             let (cpu_latency, device_latency, offload_cpu_time) = (
                 median(cpu_latencies),
                 median(device_latencies),
                 median(offload_cpu_times),
             );
-            costs.push(StripeCost {
+            cost_entries.push(StripeCost {
                 operation,
                 shard_bytes,
                 in_place: is_registered,
@@ -174,7 +171,7 @@ pub(crate) fn measure_costs<D: Device>(
             });
         }
     }
-    Ok(Costs(costs))
+    Ok(Costs(cost_entries))
 }
 
 /// Measures encoding throughput in GB/s, with one concurrent caller per buffer.
@@ -219,3 +216,7 @@ pub(crate) fn measure_encode_throughput(
 pub(crate) fn gb_per_s(stripe_count: u64, shard_bytes: usize, elapsed: Duration) -> f64 {
     stripe_count as f64 * (DATA_SHARDS * shard_bytes) as f64 / 1e9 / elapsed.as_secs_f64()
 }
+
+/// Former name of [`BenchmarkResult`].
+#[deprecated(note = "renamed to `BenchmarkResult`")]
+pub type Row = BenchmarkResult;

@@ -39,8 +39,8 @@ pub fn probe() -> Probe {
 }
 
 pub(crate) fn probe_with_timeout(timeout: Duration) -> Probe {
-    let failed_probe = |reason: DeviceError| Probe {
-        driver: Err(reason.startup_message()),
+    let failed_probe = |error: DeviceError| Probe {
+        driver: Err(error.startup_message()),
         compiler: false,
         devices: Vec::new(),
     };
@@ -59,13 +59,13 @@ fn probe_without_timeout() -> Probe {
         };
     }
     match catch_driver_panic(|| Ok((ffi::probe::driver_version()?, ffi::probe::devices()?))) {
-        Ok((version, devices)) => Probe {
-            driver: Ok(version),
+        Ok((driver_version, devices)) => Probe {
+            driver: Ok(driver_version),
             compiler: has_compiler,
             devices,
         },
-        Err(reason) => Probe {
-            driver: Err(reason.to_string()),
+        Err(error) => Probe {
+            driver: Err(error.to_string()),
             compiler: has_compiler,
             devices: Vec::new(),
         },

@@ -141,18 +141,18 @@ impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
         let load_descriptions = [(false, "an idle"), (true, "a busy")];
-        for (index, ((is_registered, memory_kind), (is_cpu_saturated, load_description))) in
+        for (case_index, ((is_registered, memory_kind), (is_cpu_saturated, load_description))) in
             memory_kinds
                 .into_iter()
                 .flat_map(|memory_kind| load_descriptions.map(|load| (memory_kind, load)))
                 .enumerate()
         {
-            let separator = if index == 0 { "" } else { ", " };
+            let separator = if case_index == 0 { "" } else { ", " };
             match self.min_offloaded_shard_bytes(is_registered, is_cpu_saturated) {
-                Some(bytes) => write!(
+                Some(min_shard_bytes) => write!(
                     formatter,
                     "{separator}{memory_kind} memory on {load_description} machine: GPU for shards of at least \
-                     {bytes} bytes"
+                     {min_shard_bytes} bytes"
                 )?,
                 None => write!(
                     formatter,
@@ -224,14 +224,14 @@ impl<D: Device> CodecSelector<D> {
         }
     }
 
-    /// Runs `work` with the CPU codec on the calling thread, and counts it in `active_cpu_calls`
+    /// Runs `codec_call` with the CPU codec on the calling thread, and counts it in `active_cpu_calls`
     /// meanwhile.
-    fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
+    fn run_on_cpu<T>(&self, codec_call: impl FnOnce(&dyn Codec) -> T) -> T {
         self.counters
             .direct_cpu_stripes
             .fetch_add(1, Ordering::Relaxed);
         self.active_cpu_calls.fetch_add(1, Ordering::Relaxed);
-        let result = work(&**self.device_codec.cpu());
+        let result = codec_call(&**self.device_codec.cpu());
         self.active_cpu_calls.fetch_sub(1, Ordering::Relaxed);
         result
     }

@@ -169,11 +169,19 @@ pub(crate) struct Stripe {
 }
 
 impl Stripe {
-    /// Lays out consecutive shards from `base_address`: first the sources of `work`, then its
+    /// Lays out consecutive shards from `base_address`: first the sources of `operation`, then its
     /// outputs.
-    pub(crate) fn for_work(base_address: u64, shard_bytes: usize, work: &StripeOperation) -> Self {
+    pub(crate) fn for_operation(
+        base_address: u64,
+        shard_bytes: usize,
+        operation: &StripeOperation,
+    ) -> Self {
         let mut shard_addresses = [0; TOTAL_SHARDS];
-        for (position, shard_index) in work.sources.iter().chain(work.output_indices()).enumerate()
+        for (position, shard_index) in operation
+            .sources
+            .iter()
+            .chain(operation.output_indices())
+            .enumerate()
         {
             shard_addresses[*shard_index] = base_address + (position * shard_bytes) as u64;
         }
@@ -199,13 +207,13 @@ impl Stripe {
     }
 }
 
-/// The kernels' first parameter: the stripes of one launch. Matches `Batch` in `kernel/code.cu`.
+/// The kernels' first parameter: the stripes of one launch. Matches `LaunchStripes` in `kernel/code.cu`.
 #[repr(C)]
 #[derive(Debug)]
-pub(crate) struct Batch([Stripe; STRIPES_PER_LAUNCH_MAX]);
+pub(crate) struct LaunchStripes([Stripe; STRIPES_PER_LAUNCH_MAX]);
 
 #[cfg(test)]
-impl Batch {
+impl LaunchStripes {
     /// Returns the bytes that the kernel receives as this parameter.
     pub(crate) fn bytes(&self) -> Vec<u8> {
         let words = self.0.iter().flat_map(|stripe| {
@@ -224,7 +232,7 @@ pub(crate) struct KernelLaunch {
     pub(crate) block_count: u32,
     /// Number of stripes in `batch`.
     pub(crate) stripes: u32,
-    pub(crate) batch: Box<Batch>,
+    pub(crate) batch: Box<LaunchStripes>,
 }
 
 /// Splits stripes into as few launches as possible.
@@ -232,7 +240,7 @@ pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Ke
     stripes
         .chunks(STRIPES_PER_LAUNCH_MAX)
         .map(|launch_stripes| {
-            let mut batch = Box::new(Batch([Stripe::default(); STRIPES_PER_LAUNCH_MAX]));
+            let mut batch = Box::new(LaunchStripes([Stripe::default(); STRIPES_PER_LAUNCH_MAX]));
             batch.0[..launch_stripes.len()].copy_from_slice(launch_stripes);
             KernelLaunch {
                 block_count: launch_stripes
@@ -253,12 +261,12 @@ mod tests {
     /// The CUDA driver accepts at most 4 KiB of parameters per kernel launch.
     #[test]
     fn parameters_fit_the_launch_limit() {
-        let is_present = std::array::from_fn(|shard| shard >= 4);
+        let is_present = std::array::from_fn(|shard_index| shard_index >= 4);
         for lost_count in 1..=4 {
             let lost_indices: Vec<usize> = (0..lost_count).collect();
-            let work = StripeOperation::rebuild(is_present, &lost_indices).unwrap();
+            let operation = StripeOperation::rebuild(is_present, &lost_indices).unwrap();
             assert!(
-                size_of::<Batch>() + 4 * work.coefficient_words().len() <= 4096,
+                size_of::<LaunchStripes>() + 4 * operation.coefficient_words().len() <= 4096,
                 "the kernel parameters exceed 4 KiB with {lost_count} lost shards"
             );
         }
@@ -268,9 +276,9 @@ mod tests {
 
     #[test]
     fn grid_width_follows_longest_stripe() {
-        let work = StripeOperation::encode();
+        let operation = StripeOperation::encode();
         let stripes: Vec<Stripe> = (1..=30)
-            .map(|stripe_number| Stripe::for_work(4096, stripe_number * 64 * 100, &work))
+            .map(|stripe_number| Stripe::for_operation(4096, stripe_number * 64 * 100, &operation))
             .collect();
         let launches: Vec<KernelLaunch> = split_into_launches(&stripes).collect();
         assert_eq!(launches.len(), 2);

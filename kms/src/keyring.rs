@@ -103,12 +103,12 @@ impl Keyring {
     fn from_documents(documents: &SharedMap<String, String>) -> Self {
         let mut keyring = Self::default();
         for (document_name, text) in documents.range(DOCUMENT_PREFIX.to_owned()..) {
-            let Some(id) = document_name.strip_prefix(DOCUMENT_PREFIX) else {
+            let Some(key_id) = document_name.strip_prefix(DOCUMENT_PREFIX) else {
                 break;
             };
             match serde_json::from_str::<KeyringKey>(text) {
-                Ok(key) if key.id == id => drop(keyring.keys.insert(id.to_owned(), key)),
-                _ => drop(keyring.unparsable_ids.insert(id.to_owned())),
+                Ok(key) if key.id == key_id => drop(keyring.keys.insert(key_id.to_owned(), key)),
+                _ => drop(keyring.unparsable_ids.insert(key_id.to_owned())),
             }
         }
         keyring
@@ -137,25 +137,25 @@ impl Keyring {
         self.unparsable_ids.iter().map(String::as_str)
     }
 
-    pub fn find(&self, id: &str) -> Result<&KeyringKey, KeyError> {
-        if self.unparsable_ids.contains(id) {
+    pub fn find(&self, key_id: &str) -> Result<&KeyringKey, KeyError> {
+        if self.unparsable_ids.contains(key_id) {
             let reason = format!(
-                "this release of tenfour cannot parse the stored record of the encryption key {id}"
+                "this release of tenfour cannot parse the stored record of the encryption key {key_id}"
             );
             return Err(KeyError::Unavailable(reason));
         }
         self.keys
-            .get(id)
-            .ok_or_else(|| KeyError::NoSuchKey(id.to_owned()))
+            .get(key_id)
+            .ok_or_else(|| KeyError::NoSuchKey(key_id.to_owned()))
     }
 
     /// Returns the key with this id, if it is enabled.
-    pub fn find_enabled(&self, id: &str) -> Result<&KeyringKey, KeyError> {
-        let key = self.find(id)?;
+    pub fn find_enabled(&self, key_id: &str) -> Result<&KeyringKey, KeyError> {
+        let key = self.find(key_id)?;
         if key.state == KeyState::Enabled {
             Ok(key)
         } else {
-            Err(KeyError::Disabled(id.to_owned()))
+            Err(KeyError::Disabled(key_id.to_owned()))
         }
     }
 
@@ -194,22 +194,24 @@ impl Keyring {
     pub fn changes_to_create_key(
         &self,
         master_keys: &MasterKeys,
-        id: &str,
+        key_id: &str,
         description: &str,
         now_s: u64,
     ) -> Result<DocumentChanges, KeyError> {
-        if !is_valid_key_id(id) {
+        if !is_valid_key_id(key_id) {
             let reason = format!(
-                "invalid key id {id:?}: must be 1 to {KEY_ID_BYTES_MAX} letters, digits, `-`, `_` or \
+                "invalid key id {key_id:?}: must be 1 to {KEY_ID_BYTES_MAX} letters, digits, `-`, `_` or \
                  `.`"
             );
             return Err(KeyError::Rejected(reason));
         }
-        if self.keys.contains_key(id) || self.unparsable_ids.contains(id) {
-            return Err(KeyError::Rejected(format!("the key {id} already exists")));
+        if self.keys.contains_key(key_id) || self.unparsable_ids.contains(key_id) {
+            return Err(KeyError::Rejected(format!(
+                "the key {key_id} already exists"
+            )));
         }
         let mut key = KeyringKey {
-            id: id.to_owned(),
+            id: key_id.to_owned(),
             created_s: now_s,
             ..KeyringKey::default()
         };
@@ -223,10 +225,10 @@ impl Keyring {
     pub fn changes_to_rotate_key(
         &self,
         master_keys: &MasterKeys,
-        id: &str,
+        key_id: &str,
         now_s: u64,
     ) -> Result<DocumentChanges, KeyError> {
-        let mut key = self.find_enabled(id)?.clone();
+        let mut key = self.find_enabled(key_id)?.clone();
         key.add_version(self.master_key_for_sealing(master_keys)?, now_s)?;
         Ok(vec![key.to_document_change()])
     }
@@ -424,8 +426,8 @@ impl KeyVersion {
     fn seal(&mut self, key_id: &str, key_material: &DataKey, master_key: &MasterKey) {
         self.sealed = hex::encode(
             master_key
-                .key()
-                .wrap(key_material, &self.associated_data(key_id)),
+                .wrapping_key()
+                .wrap_key(key_material, &self.associated_data(key_id)),
         );
         master_key.name().clone_into(&mut self.master);
     }
@@ -436,8 +438,8 @@ impl KeyVersion {
             .ok_or_else(|| missing_master_key_error(master_keys, &self.master))?;
         let sealed_material = hex::decode(&self.sealed).map_err(|_| KeyError::Damaged)?;
         master_key
-            .key()
-            .unwrap(&sealed_material, &self.associated_data(key_id))
+            .wrapping_key()
+            .unwrap_key(&sealed_material, &self.associated_data(key_id))
             .map_err(|_| KeyError::Damaged)
     }
 }
@@ -450,11 +452,11 @@ fn missing_master_key_error(master_keys: &MasterKeys, master_key_name: &str) -> 
     }
 }
 
-fn document_name(id: &str) -> String {
-    format!("{DOCUMENT_PREFIX}{id}")
+fn document_name(key_id: &str) -> String {
+    format!("{DOCUMENT_PREFIX}{key_id}")
 }
 
-fn is_valid_key_id(id: &str) -> bool {
+fn is_valid_key_id(key_id: &str) -> bool {
     let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    (1..=KEY_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed_byte)
+    (1..=KEY_ID_BYTES_MAX).contains(&key_id.len()) && key_id.bytes().all(is_allowed_byte)
 }

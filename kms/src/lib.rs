@@ -159,7 +159,7 @@ impl Default for KeyManager {
 
 impl KeyManager {
     /// For tests: creates a manager with one master key and an in-memory keyring.
-    pub fn new(master_key: &DataKey) -> Self {
+    pub fn with_in_memory_keyring(master_key: &DataKey) -> Self {
         Self {
             master_keys: MasterKeys::from_single_key(master_key),
             ..Self::default()
@@ -262,10 +262,10 @@ impl KeyManager {
             }
             EncryptionRequest::SseKms {
                 key_id,
-                encryption_context: context,
+                encryption_context,
                 is_bucket_key_enabled,
             } => {
-                let (key_id, context) = (key_id.as_deref(), context.as_deref());
+                let (key_id, context) = (key_id.as_deref(), encryption_context.as_deref());
                 self.wrap_data_key(
                     config,
                     &data_key,
@@ -279,7 +279,7 @@ impl KeyManager {
             EncryptionRequest::SseC(customer_key) => {
                 let kind = EncryptionKind::Customer;
                 let wrapped_data_key = WrappingKey::from_data_key(customer_key.0.clone())
-                    .wrap(&data_key, &associated_data(kind, "", None));
+                    .wrap_key(&data_key, &associated_data(kind, "", None));
                 Encryption {
                     kind,
                     data_key: wrapped_data_key,
@@ -313,18 +313,18 @@ impl KeyManager {
                 customer_key.ok_or(KeyError::CustomerKeyNeeded)?.0.clone(),
             );
             return wrapping_key
-                .unwrap(data_key, &aad)
+                .unwrap_key(data_key, &aad)
                 .map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
             (&KEYRING_WRAPPED_TAG, payload) => {
-                let (version_id, wrapped_key) =
+                let (version_id_bytes, wrapped_key) =
                     payload.split_first_chunk().ok_or(KeyError::Damaged)?;
                 let wrapping_key = self
-                    .unseal_version(config, key_id, u32::from_be_bytes(*version_id))
+                    .unseal_version(config, key_id, u32::from_be_bytes(*version_id_bytes))
                     .await?;
                 wrapping_key
-                    .unwrap(wrapped_key, &aad)
+                    .unwrap_key(wrapped_key, &aad)
                     .map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_WRAPPED_TAG, wrapped_key) => {
@@ -334,14 +334,16 @@ impl KeyManager {
                 let service_key = explicitly_listed_key
                     .or_else(|| {
                         self.services
-                            .find_wildcard(key_id, key_id_from_name(key_id))
+                            .find_key_via_wildcard(key_id, key_id_from_name(key_id))
                     })
                     .ok_or_else(|| {
                         KeyError::Unavailable(format!(
                             "no `[[kms]]` entry of this gateway lists the key {key_id}"
                         ))
                     })?;
-                service_key.unwrap(wrapped_key, &aad, context).await
+                service_key
+                    .unwrap_data_key(wrapped_key, &aad, context)
+                    .await
             }
             _ => Err(KeyError::Damaged),
         }
@@ -367,7 +369,7 @@ impl KeyManager {
         let wrapped_data_key = match service_key {
             Some(service_key) => {
                 let wrapped_key = service_key
-                    .wrap(data_key, &aad, encryption_context, is_bucket_key_enabled)
+                    .wrap_data_key(data_key, &aad, encryption_context, is_bucket_key_enabled)
                     .await?;
                 [&[SERVICE_WRAPPED_TAG][..], &wrapped_key].concat()
             }
@@ -414,7 +416,7 @@ impl KeyManager {
         );
         match self
             .services
-            .find_wildcard(key_name, key_id)
+            .find_key_via_wildcard(key_name, key_id)
             .filter(|_| is_not_in_keyring)
         {
             Some(service_key) => (service_key.id, Some(service_key)),
@@ -429,7 +431,7 @@ impl KeyManager {
         data_key: &DataKey,
         associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
-        let keyring = match self.fetch_keyring_containing(config, key_id).await {
+        let keyring = match self.get_keyring_containing(config, key_id).await {
             Err(KeyError::NoSuchKey(missing_id)) if missing_id == DEFAULT_KEY_ID => {
                 self.ensure_default_key().await?
             }
@@ -441,7 +443,7 @@ impl KeyManager {
         Ok([
             &[KEYRING_WRAPPED_TAG][..],
             &version_id.to_be_bytes(),
-            &wrapping_key.wrap(data_key, associated_data),
+            &wrapping_key.wrap_key(data_key, associated_data),
         ]
         .concat())
     }
@@ -453,7 +455,7 @@ impl KeyManager {
         key_id: &str,
         version_id: u32,
     ) -> Result<WrappingKey, KeyError> {
-        let keyring = self.fetch_keyring_containing(config, key_id).await?;
+        let keyring = self.get_keyring_containing(config, key_id).await?;
         match keyring
             .find_enabled(key_id)?
             .unseal_version(version_id, &self.master_keys)
@@ -479,7 +481,7 @@ impl KeyManager {
 
     /// Returns the cached keyring if it contains `key_id`. Otherwise fetches the latest keyring,
     /// and fails if that one lacks the key too.
-    async fn fetch_keyring_containing(
+    async fn get_keyring_containing(
         &self,
         config: &Config,
         key_id: &str,

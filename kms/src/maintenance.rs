@@ -15,7 +15,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(20);
 enum MasterKeyState {
     Usable,
     /// No master key is configured. `key_count` is the number of keys in the keyring.
-    Missing {
+    NotConfigured {
         key_count: usize,
     },
     /// Master keys are configured, but the keyring is sealed with one that is not among them.
@@ -33,12 +33,12 @@ impl KeyManager {
     /// Logs a message if this gateway cannot use the keyring.
     pub fn log_master_key_problems(&self) {
         match self.master_key_state() {
-            MasterKeyState::Missing { key_count: 0 } => tracing::warn!(
+            MasterKeyState::NotConfigured { key_count: 0 } => tracing::warn!(
                 "this gateway has no master key; requests for encryption are rejected unless they \
                  provide their own key (SSE-C). Set `master_key_file`"
             ),
-            MasterKeyState::Missing { key_count: keys } => tracing::error!(
-                keys,
+            MasterKeyState::NotConfigured { key_count } => tracing::error!(
+                keys = key_count,
                 "THIS GATEWAY HAS NO MASTER KEY, but the cluster has encryption keys: the gateway cannot \
                  read objects encrypted with them. Set `master_key_file`"
             ),
@@ -57,7 +57,7 @@ impl KeyManager {
     fn master_key_state(&self) -> MasterKeyState {
         let keyring = Keyring::from_config(&self.store.cached_config());
         if self.master_keys.is_empty() {
-            return MasterKeyState::Missing {
+            return MasterKeyState::NotConfigured {
                 key_count: keyring.keys().count(),
             };
         }
@@ -74,7 +74,7 @@ impl KeyManager {
     /// other is 1 if it has the wrong master key.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
         let state = self.master_key_state();
-        let is_missing = matches!(state, MasterKeyState::Missing { .. });
+        let is_missing = matches!(state, MasterKeyState::NotConfigured { .. });
         let is_wrong = matches!(state, MasterKeyState::Wrong { .. });
         [
             ("master_key_missing", is_missing),

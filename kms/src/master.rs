@@ -44,7 +44,9 @@ pub struct MasterKey {
 impl MasterKeys {
     /// Parses keys of 64 hexadecimal digits each, separated by whitespace or commas.
     pub fn parse(text: &str) -> Result<Self, MasterKeyError> {
-        let is_separator = |ch: char| ch.is_whitespace() || ch == ',' || ch == '\u{feff}';
+        let is_separator = |character: char| {
+            character.is_whitespace() || character == ',' || character == '\u{feff}'
+        };
         let mut keys = Vec::new();
         for (position, key_hex) in (1..).zip(
             text.split(is_separator)
@@ -93,7 +95,7 @@ impl MasterKey {
         &self.name
     }
 
-    pub(super) fn key(&self) -> &WrappingKey {
+    pub(super) fn wrapping_key(&self) -> &WrappingKey {
         &self.wrapping_key
     }
 }
@@ -112,11 +114,11 @@ mod tests {
 
     #[test]
     fn keys_parse_with_any_separator_and_are_redacted() {
-        let (old_key, new_key) = ("1f".repeat(32), "A0".repeat(32));
+        let (old_key_hex, new_key_hex) = ("1f".repeat(32), "A0".repeat(32));
         for text in [
-            format!("{old_key}\n{new_key}\n"),
-            format!("\u{feff}{old_key},{new_key}"),
-            format!(" {old_key} {new_key} "),
+            format!("{old_key_hex}\n{new_key_hex}\n"),
+            format!("\u{feff}{old_key_hex},{new_key_hex}"),
+            format!(" {old_key_hex} {new_key_hex} "),
         ] {
             let keys = MasterKeys::parse(&text).unwrap();
             assert_eq!(keys.iter().count(), 2);

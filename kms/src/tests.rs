@@ -6,8 +6,8 @@ use crate::store::update_keyring;
 use crate::*;
 use async_trait::async_trait;
 
-const OLD_MASTER_KEY: &str = "0101010101010101010101010101010101010101010101010101010101010101";
-const NEW_MASTER_KEY: &str = "0202020202020202020202020202020202020202020202020202020202020202";
+const OLD_MASTER_KEY_HEX: &str = "0101010101010101010101010101010101010101010101010101010101010101";
+const NEW_MASTER_KEY_HEX: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
 /// Creates one key manager for each string in `master_key_texts`. A string lists that manager's
 /// master keys, and may be empty. The managers share one keyring, like the gateways of one cluster.
@@ -28,7 +28,7 @@ fn managers_sharing_keyring<const N: usize>(master_key_texts: [&str; N]) -> [Key
     master_key_texts.map(new_manager)
 }
 
-fn kms_request(key_id: Option<&str>, encryption_context: Option<&str>) -> EncryptionRequest {
+fn sse_kms_request(key_id: Option<&str>, encryption_context: Option<&str>) -> EncryptionRequest {
     EncryptionRequest::SseKms {
         key_id: key_id.map(str::to_owned),
         encryption_context: encryption_context.map(str::to_owned),
@@ -78,7 +78,12 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
         second_gateway,
         keyless_gateway,
         wrong_key_gateway,
-    ] = managers_sharing_keyring([OLD_MASTER_KEY, OLD_MASTER_KEY, "", NEW_MASTER_KEY]);
+    ] = managers_sharing_keyring([
+        OLD_MASTER_KEY_HEX,
+        OLD_MASTER_KEY_HEX,
+        "",
+        NEW_MASTER_KEY_HEX,
+    ]);
     assert_eq!(
         keyless_gateway
             .generate_with_default_config(&EncryptionRequest::S3)
@@ -142,9 +147,9 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
 
 #[tokio::test]
 async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
-    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY_HEX]);
     let error = key_manager
-        .generate_with_default_config(&kms_request(Some("orders"), None))
+        .generate_with_default_config(&sse_kms_request(Some("orders"), None))
         .await
         .unwrap_err();
     assert_eq!(error, KeyError::NoSuchKey("orders".to_owned()));
@@ -155,7 +160,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
     .unwrap();
     let arn = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let (data_key, encryption) = key_manager
-        .generate_with_default_config(&kms_request(Some(arn), Some("{\"a\":\"b\"}")))
+        .generate_with_default_config(&sse_kms_request(Some(arn), Some("{\"a\":\"b\"}")))
         .await
         .unwrap();
     assert_eq!(
@@ -188,7 +193,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
     }
     assert_eq!(
         key_manager
-            .generate_with_default_config(&kms_request(None, None))
+            .generate_with_default_config(&sse_kms_request(None, None))
             .await
             .unwrap()
             .1
@@ -199,7 +204,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
 
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
-    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY_HEX]);
     let (data_key, old_encryption) = key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
@@ -229,7 +234,7 @@ async fn old_data_keys_unwrap_after_rotation() {
 
 #[tokio::test]
 async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
-    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY_HEX]);
     let (data_key, encryption) = key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
@@ -330,7 +335,7 @@ impl KeyringStore for StaleStore {
 
 #[tokio::test]
 async fn key_deletion_uses_only_cluster_time() {
-    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY_HEX]);
     key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
@@ -366,7 +371,7 @@ async fn key_deletion_uses_only_cluster_time() {
 
 #[tokio::test]
 async fn key_material_newer_than_cache_is_fetched() {
-    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY_HEX]);
     key_manager
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
@@ -425,9 +430,9 @@ async fn key_material_newer_than_cache_is_fetched() {
 
 #[tokio::test]
 async fn master_key_can_be_rotated_with_rolling_restart() {
-    let both_master_keys = format!("{OLD_MASTER_KEY}\n{NEW_MASTER_KEY}");
+    let both_master_keys = format!("{OLD_MASTER_KEY_HEX}\n{NEW_MASTER_KEY_HEX}");
     let [old_gateway, dual_key_gateway, new_gateway] =
-        managers_sharing_keyring([OLD_MASTER_KEY, &both_master_keys, NEW_MASTER_KEY]);
+        managers_sharing_keyring([OLD_MASTER_KEY_HEX, &both_master_keys, NEW_MASTER_KEY_HEX]);
     let (_, first_encryption) = old_gateway
         .generate_with_default_config(&EncryptionRequest::S3)
         .await
@@ -440,7 +445,7 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
     .await
     .unwrap();
     let (_, second_encryption) = old_gateway
-        .generate_with_default_config(&kms_request(Some("b"), None))
+        .generate_with_default_config(&sse_kms_request(Some("b"), None))
         .await
         .unwrap();
     let new_master_key = dual_key_gateway.master_keys.iter().next_back().unwrap();
@@ -515,7 +520,7 @@ async fn customer_key_needs_no_master_key() {
 
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
-    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY_HEX]);
     let newer_format_document = (
         "key/default".to_owned(),
         Some("[\"of a newer version\"]".to_owned()),

@@ -14,7 +14,7 @@ use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, Precondition,
 };
-use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
+use tenfour_metadata_client::{Lease, Metadata, MetadataClientOptions};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
     Body, BucketId, BucketName, ClusterId, CommandId, Digest, ETag, Epoch, Extent, Headers,
@@ -37,8 +37,10 @@ async fn run_benchmarks() {
     let dir =
         tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
             .expect("failed to create a temporary directory");
-    let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
-    let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
+    let (cluster_id, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
+    let replica_addresses: BTreeMap<u64, SocketAddr> = (1..=3)
+        .map(|replica_id| (replica_id, free_address()))
+        .collect();
     let root_user = tenfour_metadata_client::api::User {
         access_key: "bench".to_owned(),
         secret_key: "bench".to_owned(),
@@ -46,23 +48,27 @@ async fn run_benchmarks() {
         enabled: true,
         root: true,
     };
-    let servers = (1..=3).map(|id| {
-        let replica_dir = dir.path().join(id.to_string());
+    let server_futures = (1..=3).map(|replica_id| {
+        let replica_dir = dir.path().join(replica_id.to_string());
         let mut config = MetadataServerConfig::new(
-            id,
-            cluster,
-            key.clone(),
-            peers.clone(),
-            peers[&id],
+            replica_id,
+            cluster_id,
+            cluster_key.clone(),
+            replica_addresses.clone(),
+            replica_addresses[&replica_id],
             replica_dir,
         );
-        (config.may_bootstrap, config.root_user) = (id == 1, Some(root_user.clone()));
+        (config.may_bootstrap, config.root_user) = (replica_id == 1, Some(root_user.clone()));
         MetadataServer::start(config)
     });
-    let servers = futures::future::try_join_all(servers)
+    let servers = futures::future::try_join_all(server_futures)
         .await
         .expect("failed to start the replicas");
-    let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
+    let config = MetadataClientOptions::new(
+        cluster_id,
+        cluster_key,
+        replica_addresses.values().copied().collect(),
+    );
     let metadata = loop {
         match Metadata::connect(config.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => break metadata,
@@ -70,13 +76,13 @@ async fn run_benchmarks() {
         }
     };
     let bucket_name = BucketName::new("bench").expect("valid bucket name");
-    let create_bucket = ClusterCommand::CreateBucket {
+    let create_bucket_command = ClusterCommand::CreateBucket {
         name: bucket_name,
         owner: "bench".to_owned(),
         created_ms: 0,
     };
     let Ok(ClusterSuccess::Bucket(bucket)) = metadata
-        .cluster_command(create_bucket)
+        .cluster_command(create_bucket_command)
         .await
         .expect("the metadata service should respond")
     else {
@@ -122,7 +128,7 @@ async fn run_benchmarks() {
         measure_and_print("read", caller_count, &client, BenchmarkClient::read_object).await;
     }
     let process_status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let peak_memory = process_status
+    let peak_rss_line = process_status
         .lines()
         .find(|line| line.starts_with("VmHWM"))
         .unwrap_or("VmHWM: unknown")
@@ -130,7 +136,7 @@ async fn run_benchmarks() {
     let log_bytes = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
     println!(
         "{} for the whole process; one replica's log uses {} MiB of disk",
-        peak_memory.replace('\t', ""),
+        peak_rss_line.replace('\t', ""),
         log_bytes >> 20
     );
     for server in servers {
@@ -155,10 +161,10 @@ impl BenchmarkClient {
     async fn commit_object(self: Arc<Self>, caller_id: usize, iteration: u64) {
         let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 64))
             .expect("valid key");
-        let group = self.metadata.group_of(self.bucket_id, &key);
+        let meta_group_id = self.metadata.group_of(self.bucket_id, &key);
         let (command_ticket, mut stripe_ticket) = (
             self.lease.allocate_command(),
-            self.lease.allocate_stripe(group),
+            self.lease.allocate_stripe(meta_group_id),
         );
         let stripe_row = StripeRow {
             id: stripe_ticket.id(),
@@ -172,12 +178,12 @@ impl BenchmarkClient {
         let command = put_command(self.bucket_id, key, command_ticket.id(), stripe_row);
         let envelope = Envelope {
             id: command_ticket.id(),
-            config: self.metadata.config().version,
+            config_version: self.metadata.config().version,
             command,
         };
         stripe_ticket.mark_commit_sent();
         self.metadata
-            .commit(group, envelope)
+            .commit(meta_group_id, envelope)
             .await
             .expect("the metadata service should respond")
             .expect("the commit should succeed");
@@ -188,18 +194,18 @@ impl BenchmarkClient {
     async fn read_object(self: Arc<Self>, caller_id: usize, iteration: u64) {
         let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 8))
             .expect("valid key");
-        let group = self.metadata.group_of(self.bucket_id, &key);
+        let meta_group_id = self.metadata.group_of(self.bucket_id, &key);
         let query = IndexQuery::Object {
             bucket: self.bucket_id,
             key,
             range: Some((0, 4096)),
         };
-        let (response, ticket) = self
+        let (response, read_ticket) = self
             .lease
-            .query(group, query)
+            .query(meta_group_id, query)
             .await
             .expect("the metadata service should respond");
-        drop((response, ticket));
+        drop((response, read_ticket));
     }
 }
 
@@ -263,14 +269,13 @@ async fn measure_and_print<F, R>(
         .await
         .expect("a caller task panicked");
     let (elapsed, cpu_elapsed) = (started_at.elapsed(), cpu_time() - cpu_before);
-    let mut latencies_by_caller: Vec<Duration> =
-        latencies_by_caller.into_iter().flatten().collect();
-    latencies_by_caller.sort_unstable();
-    let operation_count = latencies_by_caller.len().max(1);
+    let mut all_latencies: Vec<Duration> = latencies_by_caller.into_iter().flatten().collect();
+    all_latencies.sort_unstable();
+    let operation_count = all_latencies.len().max(1);
     println!(
         "{label:>8} {caller_count:>8} {:>12.0} {:>10} {:>12.0}",
         operation_count as f64 / elapsed.as_secs_f64(),
-        latencies_by_caller
+        all_latencies
             .get(operation_count / 2)
             .map_or(0, Duration::as_micros),
         cpu_elapsed.as_secs_f64() * 1e6 / operation_count as f64,
@@ -281,11 +286,11 @@ async fn measure_and_print<F, R>(
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields_after_command = stat.rsplit(')').next().unwrap_or_default();
-    let ticks: u64 = fields_after_command
+    let cpu_ticks: u64 = fields_after_command
         .split_whitespace()
         .skip(11)
         .take(2)
         .filter_map(|field| field.parse::<u64>().ok())
         .sum();
-    Duration::from_millis(ticks * 10)
+    Duration::from_millis(cpu_ticks * 10)
 }

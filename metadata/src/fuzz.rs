@@ -66,7 +66,7 @@ fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usi
             Ok(Some(Frame {
                 request_id,
                 kind,
-                group,
+                group_id,
                 body,
             })) => {
                 let mut encoded_frame = Vec::new();
@@ -75,7 +75,7 @@ fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usi
                     Ok(())
                 };
                 assert!(
-                    Frame::write_with(&mut encoded_frame, request_id, kind, group, write_body)
+                    Frame::write_with(&mut encoded_frame, request_id, kind, group_id, write_body)
                         .is_ok()
                 );
                 encoded_frames.push(encoded_frame);
@@ -169,7 +169,7 @@ fn check_batch(bytes: &[u8]) -> bool {
         return false;
     };
     let mut builder = BatchBuilder::new();
-    if envelopes.iter().all(|envelope| builder.push(envelope)) {
+    if envelopes.iter().all(|envelope| builder.try_push(envelope)) {
         assert_eq!(builder.build(), batch);
     }
     true
@@ -222,24 +222,24 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
         return false;
     };
     assert_eq!(
-        (summary.rows, summary.bytes),
+        (summary.row_count, summary.stream_bytes),
         (count_rows(&store), snapshot_stream_len(stream))
     );
     let second_store = MemoryStore::new();
-    let mut first_stream = Vec::new();
-    let write_summary = store.read(|table| write_snapshot(table, &mut first_stream));
-    let install_summary = second_store.install(&mut &first_stream[..]);
+    let mut first_store_stream = Vec::new();
+    let write_summary = store.read(|table| write_snapshot(table, &mut first_store_stream));
+    let install_summary = second_store.install(&mut &first_store_stream[..]);
     assert!(
         install_summary
             .is_ok_and(|installed| write_summary.is_ok_and(|written| written == installed))
     );
-    let mut second_stream = Vec::new();
+    let mut second_store_stream = Vec::new();
     assert!(
         second_store
-            .read(|table| write_snapshot(table, &mut second_stream))
+            .read(|table| write_snapshot(table, &mut second_store_stream))
             .is_ok()
     );
-    assert_eq!(first_stream, second_stream);
+    assert_eq!(first_store_stream, second_store_stream);
     true
 }
 
@@ -267,7 +267,7 @@ pub fn increments(bytes: &[u8]) -> bool {
             assert!(
                 result
                     .as_ref()
-                    .is_ok_and(|summary| row_count <= summary.rows)
+                    .is_ok_and(|summary| row_count <= summary.row_count)
                     || result.is_err()
             );
             result.is_ok()
@@ -409,8 +409,8 @@ mod tests {
             )
         };
         let replicas: BTreeMap<u64, Replica> = (1..=3).map(make_replica).collect();
-        let voters = replicas.keys().copied().collect();
-        StoredMembership::new(Some(log_id(1)), Membership::new(vec![voters], replicas))
+        let voter_ids = replicas.keys().copied().collect();
+        StoredMembership::new(Some(log_id(1)), Membership::new(vec![voter_ids], replicas))
     }
 
     fn sample_envelope() -> Envelope<IndexCommand> {
@@ -426,7 +426,7 @@ mod tests {
         };
         Envelope {
             id: command_id,
-            config: ConfigVersion(300),
+            config_version: ConfigVersion(300),
             command,
         }
     }
@@ -434,7 +434,7 @@ mod tests {
     fn batch_with_envelopes(envelope_count: usize) -> CommandBatch {
         let mut builder = BatchBuilder::new();
         for _ in 0..envelope_count {
-            assert!(builder.push(&postcard::to_stdvec(&sample_envelope()).unwrap()));
+            assert!(builder.try_push(&postcard::to_stdvec(&sample_envelope()).unwrap()));
         }
         builder.build()
     }
@@ -476,7 +476,9 @@ mod tests {
 
     /// Returns corpus seeds for the messages that involve S3 object versioning.
     fn version_message_seeds() -> Vec<(&'static str, Vec<u8>)> {
-        let Envelope { id, config, .. } = sample_envelope();
+        let Envelope {
+            id, config_version, ..
+        } = sample_envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
         let version_id = VersionId::new(300, 1 << 40);
         let retention = Some(Retention {
@@ -490,18 +492,25 @@ mod tests {
             ..Attributes::default()
         };
         let event_kind = EventKind::Deleted;
-        let [user, address, request_id, bucket_name, owner, rule, target] =
-            ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
+        let [
+            user,
+            client_address,
+            request_id,
+            bucket_name,
+            bucket_owner,
+            rule_id,
+            target_name,
+        ] = ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
         let notification = EventNotification {
             kind: event_kind,
             user,
-            address,
+            client_address,
             request_id,
             timestamp_ms: 300,
-            bucket: bucket_name,
-            owner,
-            rule_id: rule,
-            target_name: target.clone(),
+            bucket_name,
+            bucket_owner,
+            rule_id,
+            target_name: target_name.clone(),
         };
         let marker_params = NewVersion {
             versioning: Versioning::Enabled,
@@ -515,7 +524,7 @@ mod tests {
             parts: Some(3),
         }]);
         let conditions = DeleteConditions {
-            object: precondition,
+            precondition,
             modified_s: Some(300),
             size: Some(5),
             is_only_version: true,
@@ -551,10 +560,10 @@ mod tests {
             encode_with_selector(
                 4,
                 &VersionedIndexResponse {
-                    config,
+                    config_version,
                     applied_index: 300,
                     response,
-                    grouping_version: config,
+                    grouping_version: config_version,
                 },
             )
         };
@@ -577,7 +586,7 @@ mod tests {
             etag: manifest.etag,
             modified_ms: manifest.modified_ms,
             checksums: Vec::new(),
-            version: id,
+            command_id: id,
             attributes: attributes.clone(),
         });
         let entries = vec![
@@ -601,10 +610,10 @@ mod tests {
         };
         let deleted_reply: IndexReply = Ok(IndexSuccess::VersionDeleted {
             version_id: Some(version_id),
-            is_marker: true,
+            is_delete_marker: true,
         });
         let object_lock_change = BucketChange::ObjectLock(ObjectLock {
-            default: Some(DefaultRetention {
+            default_retention: Some(DefaultRetention {
                 mode: RetentionMode::Compliance,
                 period: 7,
                 is_years: true,
@@ -627,7 +636,7 @@ mod tests {
                     0,
                     &Envelope {
                         id,
-                        config: ConfigVersion(300),
+                        config_version: ConfigVersion(300),
                         command,
                     },
                 ),
@@ -657,14 +666,14 @@ mod tests {
                 "versions-answer",
                 encode_response(IndexResponse::Versions(VersionPage {
                     entries,
-                    is_truncated: true,
+                    has_more: true,
                 })),
             ),
             (
                 "events-answer",
                 encode_response(IndexResponse::Events(EventPage {
                     events: vec![event],
-                    backlogs: [(target, backlog)].into(),
+                    backlogs: [(target_name, backlog)].into(),
                 })),
             ),
             (
@@ -711,7 +720,7 @@ mod tests {
             has_more: true,
         });
         let response = VersionedIndexResponse {
-            config: ConfigVersion(3),
+            config_version: ConfigVersion(3),
             applied_index: 300,
             response: page,
             grouping_version: ConfigVersion(2),
@@ -1001,9 +1010,9 @@ mod tests {
         let change_log_bytes = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
         let (changed_keys, mut stream) = (store.changed_keys(4, 6).unwrap().unwrap(), Vec::new());
         write_increment(&*store.freeze().unwrap(), &changed_keys, &mut stream).unwrap();
-        let to_snapshot = |(group, applied)| GroupSnapshot {
-            group: MetaGroupId(group),
-            applied_index: applied,
+        let to_snapshot = |(group_id, applied_index)| GroupSnapshot {
+            group: MetaGroupId(group_id),
+            applied_index,
             first_chunk_number: 1,
             chunk_count: 2,
             bytes: 300,

@@ -28,7 +28,7 @@ pub use load::OpenSnapshot;
 pub use survivor::{SurvivingReplica, query_running_replicas};
 
 use crate::raft_types::Replica;
-use crate::store::{Database, IdentityError, ReplicaIdentity, StoreError};
+use crate::store::{IdentityError, LogDatabase, ReplicaIdentity, StoreError};
 use crate::table::TableError;
 use replica_dir::{ReplicaDir, marker_modified_ms, read_marker, write_marker};
 use staging::StagedReplica;
@@ -104,7 +104,7 @@ pub enum RestoreSource<'a> {
 impl RestoreSource<'_> {
     fn cluster(&self) -> ClusterId {
         match self {
-            Self::Backup { chain, .. } => chain.newest().catalogue.cluster,
+            Self::Backup { chain, .. } => chain.newest_backup().catalogue.cluster,
             Self::Replica(survivor) => survivor.cluster(),
         }
     }
@@ -114,9 +114,12 @@ impl RestoreSource<'_> {
     /// are found afterwards, in the replica's group 0.
     fn object_metadata_group_count(&self) -> u16 {
         match self {
-            Self::Backup { chain, .. } => {
-                chain.newest().catalogue.snapshots.len().saturating_sub(1) as u16
-            }
+            Self::Backup { chain, .. } => chain
+                .newest_backup()
+                .catalogue
+                .snapshots
+                .len()
+                .saturating_sub(1) as u16,
             Self::Replica(survivor) => survivor.initial_object_group_count(),
         }
     }
@@ -126,13 +129,13 @@ impl RestoreSource<'_> {
 pub struct RestoreInput<'a, 's> {
     pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
-    pub other_replicas: &'a BTreeMap<u64, HostPort>,
+    pub other_replica_addresses: &'a BTreeMap<u64, HostPort>,
     /// The ids of writer leases, backups and disks that were in use when the cluster stopped. The
     /// restored cluster must not issue them again.
     pub used_ids: &'a UsedIds,
     /// All shards on the data disks, ordered by stripe id. With `None`, the restored metadata is
     /// not compared with the disks.
-    pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
+    pub shards_on_disks: Option<&'a mut dyn Iterator<Item = StoredShard>>,
     /// Called for each stripe whose restored metadata does not match the shards on the disks.
     pub on_mismatch: &'a mut dyn FnMut(StripeMismatch),
 }
@@ -221,9 +224,9 @@ pub fn stage_restore(
 ) -> Result<(StagedRestore, ComparisonTotals), RestoreError> {
     let RestoreInput {
         mut source,
-        other_replicas,
+        other_replica_addresses,
         used_ids,
-        shards,
+        shards_on_disks: shards,
         on_mismatch,
     } = input;
     // Resolve the staging directories once, in case mounts change meanwhile.
@@ -231,16 +234,17 @@ pub fn stage_restore(
         .values()
         .map(|location| staging_dir(&location.dir))
         .collect();
-    for (ReplicaLocation { dir, .. }, staging_path) in locations.values().zip(&staging_dirs) {
-        remove_dir_if_exists(staging_path)?;
-        let parent = staging_path.parent().unwrap_or(dir);
+    for (ReplicaLocation { dir, .. }, replica_staging_dir) in locations.values().zip(&staging_dirs)
+    {
+        remove_dir_if_exists(replica_staging_dir)?;
+        let parent = replica_staging_dir.parent().unwrap_or(dir);
         tenfour_metadata_client::dir::create_durably(parent)
             .map_err(|error| dir_error(parent, error))?;
     }
     let rebuilt_addresses = locations
         .iter()
         .map(|(id, location)| (id, &location.address));
-    let members: BTreeMap<u64, Replica> = other_replicas
+    let members: BTreeMap<u64, Replica> = other_replica_addresses
         .iter()
         .chain(rebuilt_addresses)
         .map(|(id, address)| {
@@ -253,17 +257,20 @@ pub fn stage_restore(
             (*id, replica)
         })
         .collect();
-    let (mut first_replica, mut comparison_totals, mut shards): (Option<StagedReplica>, _, _) =
-        (None, ComparisonTotals::default(), shards);
-    for (replica_id, staging_path) in locations.keys().zip(&staging_dirs) {
+    let (mut first_replica, mut comparison_totals, mut shards_on_disks): (
+        Option<StagedReplica>,
+        _,
+        _,
+    ) = (None, ComparisonTotals::default(), shards);
+    for (replica_id, replica_staging_dir) in locations.keys().zip(&staging_dirs) {
         let mut staged_replica =
-            StagedReplica::create(staging_path, *replica_id, &members, &source)?;
+            StagedReplica::create(replica_staging_dir, *replica_id, &members, &source)?;
         match &first_replica {
             None => {
-                staged_replica.load(&mut source)?;
+                staged_replica.load_from_source(&mut source)?;
                 staged_replica.prepare_for_restart(&source, used_ids, locations, &members)?;
                 comparison_totals =
-                    staged_replica.reconcile_with_disks(shards.take(), on_mismatch)?;
+                    staged_replica.reconcile_with_disks(shards_on_disks.take(), on_mismatch)?;
             }
             Some(first_replica) => staged_replica.copy_from(first_replica)?,
         }
@@ -280,8 +287,8 @@ pub fn stage_restore(
         "restoration {:032x}{origin_suffix}\n",
         rand::random::<u128>()
     );
-    for staging_path in &staging_dirs {
-        write_marker(staging_path, &marker_text)?;
+    for replica_staging_dir in &staging_dirs {
+        write_marker(replica_staging_dir, &marker_text)?;
     }
     Ok((
         StagedRestore {
@@ -297,26 +304,26 @@ pub fn stage_restore(
 fn marker_of_interrupted_install(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<String>, RestoreError> {
-    let (mut markers, mut has_replica_awaiting_install) = (Vec::new(), false);
+    let (mut marker_texts, mut has_replica_awaiting_install) = (Vec::new(), false);
     for location in locations.values() {
-        let staged_marker = read_marker(&staging_dir(&location.dir))?;
-        has_replica_awaiting_install |= staged_marker.is_some();
-        match staged_marker {
-            Some(marker) => markers.push(marker),
-            None => markers.extend(read_marker(&location.dir)?),
+        let staged_marker_text = read_marker(&staging_dir(&location.dir))?;
+        has_replica_awaiting_install |= staged_marker_text.is_some();
+        match staged_marker_text {
+            Some(marker) => marker_texts.push(marker),
+            None => marker_texts.extend(read_marker(&location.dir)?),
         }
     }
-    let all_markers_match = markers.len() == locations.len()
-        && markers
+    let all_markers_match = marker_texts.len() == locations.len()
+        && marker_texts
             .windows(2)
             .all(|pair| matches!(pair, [a, b] if a == b));
-    Ok(markers
+    Ok(marker_texts
         .pop()
         .filter(|_| has_replica_awaiting_install && all_markers_match))
 }
 
-fn staging_dir(dir: &Path) -> PathBuf {
-    ReplicaDir::new(dir).staging_dir()
+fn staging_dir(replica_dir: &Path) -> PathBuf {
+    ReplicaDir::new(replica_dir).staging_dir()
 }
 
 /// Whether an interrupted restore has left a staging directory for `dir`.
@@ -338,7 +345,7 @@ pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     else {
         return is_vacant(dir);
     };
-    let database = Database::open(&log_dir)?;
+    let database = LogDatabase::open(&log_dir)?;
     // Check the database for damage first, because a damaged database may look unused.
     identity.check_log_store(dir, &database)?;
     Ok(database.is_unused()?)

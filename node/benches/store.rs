@@ -76,7 +76,7 @@ fn bench_appends(
     let payload: Vec<u8> = (0..payload_bytes)
         .map(|index| (index * 31 % 251) as u8)
         .collect();
-    let checksums = block_sums(&payload);
+    let block_checksums = block_sums(&payload);
     let mut keys = Vec::new();
     let (completion_sender, completion_receiver) = channel();
     for _ in 0..queue_depth {
@@ -94,7 +94,7 @@ fn bench_appends(
             store,
             buffer,
             stripe_counter,
-            &checksums,
+            &block_checksums,
             payload_bytes,
             &completion_sender,
         ));
@@ -122,7 +122,7 @@ fn submit_append(
     store: &DiskStore<AlignedBuffer>,
     mut buffer: AlignedBuffer,
     stripe_counter: u64,
-    checksums: &[u64],
+    block_checksums: &[u64],
     payload_bytes: usize,
     completion_sender: &Sender<FreeBuffer>,
 ) -> ShardKey {
@@ -132,7 +132,12 @@ fn submit_append(
         counter: stripe_counter,
     };
     let shard_index = ShardIndex::new(0).unwrap();
-    let digest = shard_digest(stripe_id, shard_index, payload_bytes as u32, checksums);
+    let digest = shard_digest(
+        stripe_id,
+        shard_index,
+        payload_bytes as u32,
+        block_checksums,
+    );
     let header = ShardHeader {
         stripe: stripe_id,
         index: shard_index,
@@ -142,7 +147,7 @@ fn submit_append(
         digest,
     };
     assert!(header.write(
-        checksums,
+        block_checksums,
         crc64,
         &mut buffer[..payload_offset_bytes(payload_bytes)]
     ));
@@ -154,15 +159,10 @@ fn submit_append(
     let completion_sender = completion_sender.clone();
     store.store_record(
         record,
-        Box::new(
-            move |StoreOutcome {
-                      memory: buffer,
-                      result,
-                  }| {
-                result.unwrap();
-                let _ = completion_sender.send(FreeBuffer(buffer));
-            },
-        ),
+        Box::new(move |StoreOutcome { buffer, result }| {
+            result.unwrap();
+            let _ = completion_sender.send(FreeBuffer(buffer));
+        }),
     );
     ShardKey::from(&header)
 }
@@ -198,7 +198,7 @@ fn bench_reads(
                 let Ok(fetched_shard) = result else {
                     panic!("failed to read a stored shard")
                 };
-                let _ = completion_sender.send(fetched_shard.memory);
+                let _ = completion_sender.send(fetched_shard.buffer);
             }),
         );
     }
@@ -220,21 +220,21 @@ fn print_row(
     label: &str,
     payload_bytes: usize,
     queue_depth: usize,
-    completed_operations: u64,
+    completed_count: u64,
     flush_count: Option<u64>,
     elapsed: Duration,
     cpu_time_used: Duration,
 ) {
-    let (seconds, operation_count) = (elapsed.as_secs_f64(), completed_operations as f64);
+    let (elapsed_seconds, operation_count) = (elapsed.as_secs_f64(), completed_count as f64);
     let total_bytes = operation_count * payload_bytes as f64;
     let per_flush_column = flush_count.map_or(label.to_owned(), |flush_count| {
         format!("{:.1}", operation_count / flush_count as f64)
     });
     println!(
         "{payload_bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {per_flush_column:>10} {:>9.1} {:>12.1} {:>10.2}",
-        operation_count / seconds,
-        total_bytes / seconds / 1e6,
-        seconds * 1e6 / operation_count,
+        operation_count / elapsed_seconds,
+        total_bytes / elapsed_seconds / 1e6,
+        elapsed_seconds * 1e6 / operation_count,
         cpu_time_used.as_secs_f64() * 1e6 / operation_count,
         cpu_time_used.as_secs_f64() * (1u64 << 30) as f64 / total_bytes
     );
@@ -243,13 +243,14 @@ fn print_row(
 /// Returns the user plus system CPU time of this process, with a resolution of 10 ms.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    let fields: Vec<&str> = stat
+    let stat_fields: Vec<&str> = stat
         .rsplit(')')
         .next()
         .unwrap()
         .split_whitespace()
         .collect();
-    let cpu_ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+    let cpu_ticks: u64 =
+        stat_fields[11].parse::<u64>().unwrap() + stat_fields[12].parse::<u64>().unwrap();
     Duration::from_millis(10 * cpu_ticks)
 }
 

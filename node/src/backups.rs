@@ -94,7 +94,7 @@ fn start_removals<M: RecordMemory>(
     disks: &HashMap<DiskId, Arc<DiskStore<M>>>,
     removal_tasks: &mut RemovalTasks,
     series: BackupSeries,
-    state_mark: u128,
+    metadata_state_id: u128,
     last_backup_before_restore: Option<u64>,
 ) {
     removal_tasks.retain(|_, task| !task.is_finished());
@@ -102,7 +102,13 @@ fn start_removals<M: RecordMemory>(
     for (disk_id, store) in disks {
         let (store, series) = (Arc::clone(store), Arc::clone(&series));
         let removal = async move {
-            remove_obsolete_backups(&store, &series, state_mark, last_backup_before_restore).await
+            remove_obsolete_backups(
+                &store,
+                &series,
+                metadata_state_id,
+                last_backup_before_restore,
+            )
+            .await
         };
         removal_tasks
             .entry(*disk_id)
@@ -112,7 +118,7 @@ fn start_removals<M: RecordMemory>(
 
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
-/// `state_mark` is a random id that changes when the metadata is restored or reinitialised. Each
+/// `metadata_state_id` is a random id that changes when the metadata is restored or reinitialised. Each
 /// disk stores the id of the metadata that it trusts. If the two ids match, every obsolete backup
 /// is deleted. Otherwise only those numbered above `last_backup_before_restore` are deleted, or
 /// none if that is `None`.
@@ -122,12 +128,11 @@ fn start_removals<M: RecordMemory>(
 async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
     series: &BackupSeries,
-    state_mark: u128,
+    metadata_state_id: u128,
     last_backup_before_restore: Option<u64>,
 ) -> usize {
-    let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
-    let is_metadata_trusted =
-        matches!(incarnation, Ok(Ok(Some(incarnation))) if incarnation.state_mark == state_mark);
+    let stored_incarnation_result = store.run_blocking(DiskStore::metadata_incarnation).await;
+    let is_metadata_trusted = matches!(stored_incarnation_result, Ok(Ok(Some(stored_incarnation_result))) if stored_incarnation_result.state_mark == metadata_state_id);
     let Some(last_protected_backup_number) = (if is_metadata_trusted {
         Some(0)
     } else {
@@ -138,18 +143,22 @@ async fn remove_obsolete_backups<M: RecordMemory>(
     let is_obsolete = |backup_number| {
         backup_number > last_protected_backup_number && series.is_obsolete(backup_number)
     };
-    let first_backup_key = |index| ShardKey {
+    let first_backup_shard_key = |index| ShardKey {
         stripe: chunk_stripe_id(0, 0),
         index,
         digest: Digest([0; DIGEST_BYTES]),
     };
-    let mut cursor = ShardIndex::new(0).map(first_backup_key);
+    let mut cursor = ShardIndex::new(0).map(first_backup_shard_key);
     let mut removed_count = 0;
     loop {
         let page = store
             .run_blocking(move |store| store.list_copies(cursor, SHARDS_PER_SCAN_PAGE))
             .await;
-        let Ok(Ok(CopyPage { copies, next })) = page else {
+        let Ok(Ok(CopyPage {
+            copies,
+            next_cursor,
+        })) = page
+        else {
             break;
         };
         let keys = copies.into_iter().map(|copy| copy.key);
@@ -168,7 +177,7 @@ async fn remove_obsolete_backups<M: RecordMemory>(
             }
             removed_count += obsolete_count;
         }
-        cursor = next;
+        cursor = next_cursor;
         if cursor.is_none() {
             break;
         }
@@ -228,7 +237,7 @@ mod tests {
     }
 
     /// Returns a series in which only backup 5 is retained.
-    fn backup_series() -> BackupSeries {
+    fn series_retaining_backup_5() -> BackupSeries {
         let newest_backup = BackupInfo {
             number: 5,
             taken_ms: 0,
@@ -260,7 +269,13 @@ mod tests {
         });
         let mut removal_tasks = RemovalTasks::new();
         for _ in 0..2 {
-            start_removals(&disks, &mut removal_tasks, backup_series(), 1, Some(0));
+            start_removals(
+                &disks,
+                &mut removal_tasks,
+                series_retaining_backup_5(),
+                1,
+                Some(0),
+            );
             while !removal_tasks[&DiskId(2)].is_finished() {
                 sleep(Duration::from_millis(10)).await;
             }
@@ -290,7 +305,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, mut series) = (
             create_store(FaultyDisk::new(dir.path())).await,
-            backup_series(),
+            series_retaining_backup_5(),
         );
         assert_eq!(
             remove_obsolete_backups(&store, &series, 1, None).await,

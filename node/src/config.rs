@@ -13,11 +13,11 @@ use tenfour_types::{ClusterId, DiskId, NodeId};
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
 /// Default size of the memory for direct reads. In a direct read, a node sends data straight to a
 /// client instead of through a gateway.
-pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
+pub const DIRECT_READ_BYTES_DEFAULT: usize = 256 << 20;
 /// Minimum for `NodeConfig::client_bytes`, and for `NodeConfig::client_dc_bytes` if that is not 0.
-pub const CLIENT_BYTES_MIN: usize = 16 << 20;
+pub const DIRECT_READ_BYTES_MIN: usize = 16 << 20;
 /// Maximum number of connections to each listener for direct reads.
-pub const CLIENT_CONNECTIONS_MAX: usize = 2048;
+pub const DIRECT_READ_CONNECTIONS_MAX: usize = 2048;
 /// Default size of a segment, one of the files in which a disk stores its shards.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
@@ -88,7 +88,7 @@ pub struct GcConfig {
     pub compaction_bytes_per_second: u64,
     /// Pause between two rounds, each of which scans all stored shards. While nothing changes, the
     /// collector checks at this interval whether another round is needed.
-    pub pause: Duration,
+    pub pause_between_rounds: Duration,
 }
 
 impl Default for GcConfig {
@@ -96,7 +96,7 @@ impl Default for GcConfig {
         Self {
             copies_per_second: GC_COPIES_PER_SECOND_DEFAULT,
             compaction_bytes_per_second: COMPACTION_BYTES_PER_SECOND_DEFAULT,
-            pause: GC_PAUSE_DEFAULT,
+            pause_between_rounds: GC_PAUSE_DEFAULT,
         }
     }
 }
@@ -203,7 +203,7 @@ impl NodeConfig {
             staging_bytes: STAGING_BYTES_DEFAULT,
             slots_per_peer: STAGING_SLOTS_PER_PEER,
             client_listen: Vec::new(),
-            client_bytes: CLIENT_BYTES_DEFAULT,
+            client_bytes: DIRECT_READ_BYTES_DEFAULT,
             client_dc_bytes: 0,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             missing_disk_timeout: Duration::from_millis(NODE_OUT_AFTER_MS),

@@ -64,14 +64,14 @@ type OpenDiskFn =
 
 /// Returns the configured disks that are not fully in service, with the reasons.
 pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -> Vec<OfflineDisk> {
-    let (open_disks, disk_states) = (
+    let (open_disks, unopened_disk_states) = (
         node_state.open_disks(),
         node_state.unopened_disk_states.borrow().clone(),
     );
     let describe_unopened_disk = |disk_config: &DiskConfig| {
         let (is_opening, reason) = match (
             open_disks.get(&disk_config.id),
-            disk_states.get(&disk_config.id)?,
+            unopened_disk_states.get(&disk_config.id)?,
         ) {
             (None, DiskOpenState::Opening(progress)) => {
                 (true, describe_progress("opening", progress))
@@ -216,8 +216,10 @@ impl DiskOpener {
     }
 
     fn opening_disk_ids(&self) -> Vec<DiskId> {
-        let disk_states = self.opener_state.node_state.unopened_disk_states.borrow();
-        let opening_disks = disk_states.iter().filter(|(_, state)| state.is_opening());
+        let unopened_disk_states = self.opener_state.node_state.unopened_disk_states.borrow();
+        let opening_disks = unopened_disk_states
+            .iter()
+            .filter(|(_, state)| state.is_opening());
         opening_disks.map(|(disk_id, _)| *disk_id).collect()
     }
 
@@ -256,7 +258,7 @@ impl OpenerState {
 
     /// Opens a disk, retrying while it is missing, read-only or in use.
     async fn open_with_retries(self: Arc<Self>, config_index: usize, disk_config: DiskConfig) {
-        let (mut first_read_only_at, mut is_transient_error) = (None, false);
+        let (mut first_read_only_error_at, mut is_transient_error) = (None, false);
         loop {
             let error = match self.open_in_thread(&disk_config, is_transient_error).await {
                 Ok(store) => {
@@ -268,7 +270,7 @@ impl OpenerState {
             // A read-only disk may merely be mounted with the wrong options, so it gets the same
             // grace period as a missing disk.
             let is_in_read_only_grace_period = error.is_read_only()
-                && first_read_only_at
+                && first_read_only_error_at
                     .get_or_insert_with(Instant::now)
                     .elapsed()
                     < self.missing_disk_timeout;
@@ -284,7 +286,7 @@ impl OpenerState {
                 lost = is_lost,
                 "failed to open a disk"
             );
-            let state = match &error {
+            let open_state = match &error {
                 StartError::Disk {
                     source: source @ OpenError::WrongDisk { found, .. },
                     ..
@@ -293,7 +295,7 @@ impl OpenerState {
                 _ => DiskOpenState::OpenFailed(error.to_string()),
             };
             self.open_errors.lock().insert(config_index, error);
-            self.set_open_state(&disk_config, state);
+            self.set_open_state(&disk_config, open_state);
             if is_lost {
                 self.mark_lost_unless_misplaced(&disk_config).await;
             }
@@ -312,10 +314,10 @@ impl OpenerState {
         }
     }
 
-    fn set_open_state(&self, disk_config: &DiskConfig, state: DiskOpenState) {
+    fn set_open_state(&self, disk_config: &DiskConfig, open_state: DiskOpenState) {
         self.node_state
             .unopened_disk_states
-            .send_modify(|states| drop(states.insert(disk_config.id, state)));
+            .send_modify(|states| drop(states.insert(disk_config.id, open_state)));
     }
 
     /// Waits up to `missing_disk_timeout` for a missing disk, and returns whether it appeared.
@@ -371,22 +373,18 @@ impl OpenerState {
     ) -> Result<DiskStore<Buffer>, StartError> {
         let progress = Arc::<ScanProgress>::default();
         let _cancel_guard = CancelOnDrop(Arc::clone(&progress));
-        let (sender, mut receiver) = oneshot::channel();
+        let (result_sender, mut result_receiver) = oneshot::channel();
         let (opener_state, thread_disk_config, thread_progress) =
             (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
         let open_fn = move || {
-            drop(sender.send((opener_state.open_disk)(
+            drop(result_sender.send((opener_state.open_disk)(
                 &thread_disk_config,
                 &thread_progress,
             )));
         };
         let into_start_error = |source: OpenError| {
-            let (disk_id, dir) = (disk_config.id, disk_config.dir.clone());
-            StartError::Disk {
-                disk: disk_id,
-                dir,
-                source,
-            }
+            let (disk, dir) = (disk_config.id, disk_config.dir.clone());
+            StartError::Disk { disk, dir, source }
         };
         std::thread::Builder::new()
             .name(format!("open-{}", disk_config.id))
@@ -402,22 +400,24 @@ impl OpenerState {
                 Duration::ZERO
             };
         while progress.disk_response_count() == 0 && Instant::now() < state_update_deadline {
-            if let Ok(result) = timeout(FAST_RETRY_INTERVAL, &mut receiver).await {
+            if let Ok(result) = timeout(FAST_RETRY_INTERVAL, &mut result_receiver).await {
                 return result
                     .map_err(|_| StartError::Panicked)?
                     .map_err(into_start_error);
             }
         }
         self.set_open_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
-        let (mut last_step_count, mut is_marked_lost) = (progress.disk_response_count(), false);
+        let (mut last_response_count, mut is_marked_lost) = (progress.disk_response_count(), false);
         loop {
-            match timeout(self.hung_disk_timeout, &mut receiver).await {
+            match timeout(self.hung_disk_timeout, &mut result_receiver).await {
                 Ok(result) => {
                     return result
                         .map_err(|_| StartError::Panicked)?
                         .map_err(into_start_error);
                 }
-                Err(_) if !is_marked_lost && progress.disk_response_count() == last_step_count => {
+                Err(_)
+                    if !is_marked_lost && progress.disk_response_count() == last_response_count =>
+                {
                     tracing::error!(
                         target_id = %disk_config.id,
                         directory = %disk_config.dir.display(),
@@ -428,7 +428,7 @@ impl OpenerState {
                     self.set_open_state(disk_config, DiskOpenState::Hung);
                     (self.on_poison)(disk_config.id);
                 }
-                Err(_) => last_step_count = progress.disk_response_count(),
+                Err(_) => last_response_count = progress.disk_response_count(),
             }
         }
     }

@@ -43,8 +43,8 @@ pub use backups::BackupRetention;
 pub use collect::GarbageCollector;
 pub use config::{DiskConfig, GcConfig, NodeConfig, RepairConfig, ScrubConfig};
 pub use missing::wait_for_any_disk;
-pub use repair::Repair;
-pub use scrub::Scrub;
+pub use repair::RepairTask;
+pub use scrub::NodeScrubbers;
 pub use service::STAGING_BYTES_MIN;
 pub use topology::TopologyFileUpdater;
 
@@ -52,7 +52,7 @@ use disk::{Disk, RealDisk};
 use disk_state::DiskOpenState;
 use disks::{DiskOpener, FIRST_DISK_TIMEOUT};
 use futures::future::BoxFuture;
-use service::{Listeners, SharedNodeState};
+use service::{NodeListeners, SharedNodeState};
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
@@ -70,7 +70,7 @@ use tokio::sync::watch;
 /// A running node.
 pub struct Node {
     state: Arc<SharedNodeState>,
-    listeners: Listeners,
+    listeners: NodeListeners,
     disk_opener: DiskOpener,
     poisoned_disks: watch::Receiver<Vec<DiskId>>,
     config: NodeConfig,
@@ -96,12 +96,12 @@ impl Node {
             poisoned_disks_sender.send_modify(|disk_ids| disk_ids.push(disk_id));
         });
         let state = Arc::new(SharedNodeState::new(&config));
-        state.epoch_check.set_map(&config.map);
+        state.epoch_check.set_map_if_newer(&config.map);
         let disk_opener = DiskOpener::open(&config, &state, open_device, on_poison);
         disk_opener
             .wait_until_ready(FIRST_DISK_TIMEOUT.scaled())
             .await?;
-        let listeners = Listeners::start(&config, &state).await?;
+        let listeners = NodeListeners::start(&config, &state).await?;
         Ok(Self {
             state,
             listeners,
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Returns why a disk is out of service, or `None` if it is in service.
-    pub fn poison_reason(&self, disk_id: DiskId) -> Option<String> {
+    pub fn out_of_service_reason(&self, disk_id: DiskId) -> Option<String> {
         match self.state.disk(disk_id) {
             Some(store) => store.poison_reason().map(str::to_owned),
             None => self
@@ -158,22 +158,21 @@ impl Node {
         let unopened_disks = failed_disks.filter(|disk| self.state.disk(disk.disk).is_none());
         let describe_disk =
             |OfflineDisk {
-                 disk: disk_id,
-                 dir,
-                 reason,
-                 ..
-             }| { (disk_id, format!("disk {disk_id} in {dir}: {reason}")) };
+                 disk, dir, reason, ..
+             }| { (disk, format!("disk {disk} in {dir}: {reason}")) };
         unopened_disks.map(describe_disk).collect()
     }
 
     /// Returns the disks that were found in a directory configured for another disk. Such disks are
     /// neither served nor marked as lost.
     pub fn misplaced_disks(&self) -> Vec<DiskId> {
-        let disk_states = self.state.unopened_disk_states.borrow();
-        let disk_ids = disk_states.values().filter_map(|state| match state {
-            DiskOpenState::Misplaced(disk_id, _) => Some(*disk_id),
-            _ => None,
-        });
+        let unopened_disk_states = self.state.unopened_disk_states.borrow();
+        let disk_ids = unopened_disk_states
+            .values()
+            .filter_map(|state| match state {
+                DiskOpenState::Misplaced(disk_id, _) => Some(*disk_id),
+                _ => None,
+            });
         disk_ids.collect()
     }
 
@@ -218,7 +217,7 @@ impl Node {
     /// requests that were based on an older map and are affected by the change (see
     /// `service::epoch_check`).
     pub fn set_cluster_map(&self, map: &Arc<ClusterMap>) {
-        self.state.epoch_check.set_map(map);
+        self.state.epoch_check.set_map_if_newer(map);
     }
 
     /// Passes the cluster feature level to the open disks, which may then write that level's
@@ -247,9 +246,9 @@ impl Node {
 
     /// Starts repairing this node's shards, and reconstructing shards for other nodes. Runs until
     /// the returned handle is dropped.
-    pub fn start_repair(&self, metadata: Metadata) -> Repair {
-        let repair = Repair::start(&self.config, self.state.watch_open_disks(), metadata);
-        self.state.set_reconstructor(repair.helper());
+    pub fn start_repair(&self, metadata: Metadata) -> RepairTask {
+        let repair = RepairTask::start(&self.config, self.state.watch_open_disks(), metadata);
+        self.state.set_reconstructor(repair.reconstruction_helper());
         repair
     }
 
@@ -265,14 +264,14 @@ impl Node {
 
     /// Keeps a file with the addresses of all nodes and metadata replicas up to date on each of
     /// this node's disks, until the returned handle is dropped.
-    pub fn start_topology_recorder(&self, metadata: Metadata) -> TopologyFileUpdater {
+    pub fn start_topology_file_updater(&self, metadata: Metadata) -> TopologyFileUpdater {
         TopologyFileUpdater::start(Arc::clone(&self.state), metadata)
     }
 
     /// Periodically verifies all shards, until the returned handle is dropped.
     /// [`Node::start_repair`] rebuilds the damaged shards.
-    pub fn start_scrub(&self, metadata: &Metadata) -> Scrub {
-        Scrub::start(&self.config, self.state.watch_open_disks(), metadata)
+    pub fn start_scrub(&self, metadata: &Metadata) -> NodeScrubbers {
+        NodeScrubbers::start(&self.config, self.state.watch_open_disks(), metadata)
     }
 
     /// Stops listening, closes the connections, commits pending writes, and closes the disks.

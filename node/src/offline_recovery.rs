@@ -27,8 +27,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tenfour_erasure::{best_codec, reconstruct_shortened};
 use tenfour_metadata_client::backup::{
-    Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_shape, chunk_stripe_id, open,
-    stripe_id_with_shape,
+    Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_shape, chunk_stripe_id,
+    decrypt_chunk, stripe_id_with_shape,
 };
 use tenfour_rdma::ClusterKey;
 use tenfour_types::limits::{DIGEST_BYTES, TOTAL_SHARDS};
@@ -62,7 +62,7 @@ trait RecoverySource: Send + Sync {
         limit: usize,
     ) -> Result<CopyPage, RecoverySourceError>;
     /// Reads and verifies a shard's payload.
-    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError>;
+    fn read_shard(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError>;
 }
 
 impl RecoverySource for OfflineDiskStore {
@@ -76,8 +76,8 @@ impl RecoverySource for OfflineDiskStore {
     ) -> Result<CopyPage, RecoverySourceError> {
         Self::list_copies(self, cursor, limit).map_err(RecoverySourceError::Index)
     }
-    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
-        Self::read(self, &copy.key).map_err(RecoverySourceError::Shard)
+    fn read_shard(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
+        Self::read_shard(self, &copy.key).map_err(RecoverySourceError::Shard)
     }
 }
 
@@ -92,7 +92,7 @@ pub struct RecoveryDisks {
 #[derive(Debug, Error)]
 pub enum RecoveryError {
     /// More than four shards are missing or damaged.
-    #[error("only {readable_shards} of the stripe's {} shards are readable; {} are required", .shape.total_shards(), .shape.data_shards())]
+    #[error("only {readable_shards} of the stripe's {} shards are readable; {} are required", .shape.total_shard_count(), .shape.data_shard_count())]
     TooFewShards {
         readable_shards: usize,
         shape: Shape,
@@ -129,7 +129,7 @@ pub enum IncompleteBackup {
         "{chunks} of the backup's chunks cannot be reconstructed: too few of their shards are on \
          the available disks"
     )]
-    Missing { chunks: usize },
+    MissingChunks { chunks: usize },
 }
 
 impl RecoveryDisks {
@@ -140,11 +140,11 @@ impl RecoveryDisks {
         cluster_key: ClusterKey,
         dirs: &[PathBuf],
     ) -> (Self, Vec<(PathBuf, OpenError)>) {
-        let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
+        let (mut sources, mut open_failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         for dir in dirs {
             match OfflineDiskStore::open(dir, cluster) {
                 Ok(source) => sources.push(Box::new(source)),
-                Err(error) => failures.push((dir.clone(), error)),
+                Err(error) => open_failures.push((dir.clone(), error)),
             }
         }
         (
@@ -153,7 +153,7 @@ impl RecoveryDisks {
                 cluster_key,
                 sources,
             },
-            failures,
+            open_failures,
         )
     }
 
@@ -203,7 +203,9 @@ impl RecoveryDisks {
         let is_unrecoverable = |stripe: &StripeId| {
             present_shard_masks
                 .get(&stripe_id_with_shape(*stripe, shape))
-                .is_none_or(|shard_mask| (shard_mask.count_ones() as usize) < shape.data_shards())
+                .is_none_or(|shard_mask| {
+                    (shard_mask.count_ones() as usize) < shape.data_shard_count()
+                })
         };
         match backup
             .catalogue
@@ -212,7 +214,7 @@ impl RecoveryDisks {
             .count()
         {
             0 => Ok(backup),
-            missing_chunk_count => Err(IncompleteBackup::Missing {
+            missing_chunk_count => Err(IncompleteBackup::MissingChunks {
                 chunks: missing_chunk_count,
             }),
         }
@@ -224,10 +226,10 @@ impl RecoveryDisks {
     /// It cannot be inferred from the surviving shards. A stripe that has lost shards looks like
     /// one that was written with fewer data shards.
     fn find_backup_shape(&self, backup_number: u64) -> Shape {
-        let first_chunks = self.sources.iter().filter_map(|source| {
+        let first_copies = self.sources.iter().filter_map(|source| {
             iter_copies_from(&**source, chunk_stripe_id(backup_number, 0), 1).next()
         });
-        first_chunks
+        first_copies
             .map(|copy| copy.key.stripe)
             .find(|stripe| stripe.lease.0 == backup_number)
             .and_then(chunk_shape)
@@ -259,14 +261,14 @@ impl RecoveryDisks {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
             used_ids.disks.push(source.node_and_disk_id());
-            let mut next_start_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
+            let mut next_start_stripe_id = Some(StripeId::from_bytes([0; StripeId::BYTES]));
             // Stripes with the same lease id or backup number are adjacent in key order, and there
             // may be millions of them. Read only the first, and then skip the rest.
-            while let Some(start_stripe) = next_start_stripe.take()
+            while let Some(start_stripe_id) = next_start_stripe_id.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
                     ..
-                }) = iter_copies_from(&**source, start_stripe, 1).next()
+                }) = iter_copies_from(&**source, start_stripe_id, 1).next()
             {
                 match stripe.meta_group {
                     MetaGroupId::BACKUP_STRIPES => {
@@ -282,7 +284,7 @@ impl RecoveryDisks {
                     }
                     .to_bytes(),
                 );
-                next_start_stripe = last_stripe_id_of_lease
+                next_start_stripe_id = last_stripe_id_of_lease
                     .checked_add(1)
                     .map(|next_id| StripeId::from_bytes(next_id.to_be_bytes()));
             }
@@ -299,19 +301,19 @@ impl RecoveryDisks {
             .map(|source| non_backup_shards(&**source).peekable())
             .collect();
         std::iter::from_fn(move || {
-            let lowest_stripe = shards_per_disk
+            let lowest_stripe_id = shards_per_disk
                 .iter_mut()
                 .filter_map(|disk_shards| disk_shards.peek().map(|shard| shard.stripe))
                 .min()?;
-            shards_per_disk
-                .iter_mut()
-                .find_map(|disk_shards| disk_shards.next_if(|shard| shard.stripe == lowest_stripe))
+            shards_per_disk.iter_mut().find_map(|disk_shards| {
+                disk_shards.next_if(|shard| shard.stripe == lowest_stripe_id)
+            })
         })
     }
 
     /// Reads and decrypts a backup chunk.
     fn read_chunk(&self, stripe_id: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
-        Ok(open(
+        Ok(decrypt_chunk(
             &self.cluster_key,
             self.cluster,
             stripe_id,
@@ -322,25 +324,27 @@ impl RecoveryDisks {
     /// Reads a stripe's data, including padding, from any shards that are readable.
     fn read_stripe(&self, stripe_id: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
         let mut shards: [Option<Vec<u8>>; TOTAL_SHARDS] = [const { None }; TOTAL_SHARDS];
-        let mut readable_shards = 0;
+        let mut readable_shard_count = 0;
         for source in &self.sources {
             for copy in iter_copies_from(&**source, stripe_id, TOTAL_SHARDS) {
-                if copy.key.stripe != stripe_id || readable_shards == shape.data_shards() {
+                if copy.key.stripe != stripe_id || readable_shard_count == shape.data_shard_count()
+                {
                     break;
                 }
                 let Some(empty_entry @ None) = shards.get_mut(copy.key.index.get()) else {
                     continue;
                 };
-                match source.read(&copy) {
+                match source.read_shard(&copy) {
                     Ok(payload) => {
                         *empty_entry = Some(payload);
-                        readable_shards += 1;
+                        readable_shard_count += 1;
                     }
                     Err(error) => {
-                        let (index, target_id) = (copy.key.index, source.node_and_disk_id().1);
+                        let (shard_index, target_id) =
+                            (copy.key.index, source.node_and_disk_id().1);
                         tracing::warn!(
                             stripe = %stripe_id,
-                            %index,
+                            index = %shard_index,
                             %target_id,
                             %error,
                             "failed to read a shard of a metadata backup; trying other shards"
@@ -349,26 +353,26 @@ impl RecoveryDisks {
                 }
             }
         }
-        if readable_shards < shape.data_shards() {
+        if readable_shard_count < shape.data_shard_count() {
             return Err(RecoveryError::TooFewShards {
-                readable_shards,
+                readable_shards: readable_shard_count,
                 shape,
             });
         }
-        decode_data(&shards, shape).ok_or(RecoveryError::InconsistentShards)
+        decode_stripe_data(&shards, shape).ok_or(RecoveryError::InconsistentShards)
     }
 }
 
-/// Iterates over a disk's shard copies, starting at `start_stripe`. Fetches them in pages of
+/// Iterates over a disk's shard copies, starting at `start_stripe_id`. Fetches them in pages of
 /// `page_size`. If a page cannot be fetched, the error is logged and the iteration ends. Calls to
 /// `next` block.
 fn iter_copies_from(
     source: &dyn RecoverySource,
-    start_stripe: StripeId,
+    start_stripe_id: StripeId,
     page_size: usize,
 ) -> impl Iterator<Item = StoredCopy> + '_ {
     let lowest_key = |index| ShardKey {
-        stripe: start_stripe,
+        stripe: start_stripe_id,
         index,
         digest: Digest([0; DIGEST_BYTES]),
     };
@@ -382,25 +386,27 @@ fn iter_copies_from(
             if is_last_page {
                 return None;
             }
-            let CopyPage { copies, next } =
-                source
-                    .list_copies(cursor, page_size)
-                    .unwrap_or_else(|error| {
-                        tracing::error!(
-                            target_id = %source.node_and_disk_id().1,
-                            %error,
-                            "failed to list a disk's shards; skipping the rest of the disk"
-                        );
-                        CopyPage::default()
-                    });
-            (page, cursor, is_last_page) = (copies.into_iter(), next, next.is_none());
+            let CopyPage {
+                copies,
+                next_cursor,
+            } = source
+                .list_copies(cursor, page_size)
+                .unwrap_or_else(|error| {
+                    tracing::error!(
+                        target_id = %source.node_and_disk_id().1,
+                        %error,
+                        "failed to list a disk's shards; skipping the rest of the disk"
+                    );
+                    CopyPage::default()
+                });
+            (page, cursor, is_last_page) = (copies.into_iter(), next_cursor, next_cursor.is_none());
         }
     })
 }
 
 /// Iterates over a disk's shards, excluding those of metadata backups, in stripe order.
 fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
-    let (_, disk_id) = source.node_and_disk_id();
+    let (_, disk) = source.node_and_disk_id();
     let copies = iter_copies_from(
         source,
         StripeId::from_bytes([0; StripeId::BYTES]),
@@ -411,7 +417,7 @@ fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = Stored
                   key:
                       ShardKey {
                           stripe,
-                          index,
+                          index: shard_index,
                           digest,
                       },
                   record_bytes,
@@ -419,9 +425,9 @@ fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = Stored
               }| {
             StoredShard {
                 stripe,
-                index,
+                shard_index,
                 digest,
-                disk: disk_id,
+                disk,
                 bytes: record_bytes as u32,
             }
         },
@@ -430,7 +436,7 @@ fn non_backup_shards(source: &dyn RecoverySource) -> impl Iterator<Item = Stored
 }
 
 /// Concatenates the data shards, reconstructing any that are missing.
-fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option<Vec<u8>> {
+fn decode_stripe_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option<Vec<u8>> {
     let shard_bytes = shards.iter().flatten().map(Vec::len).max()?;
     if shards
         .iter()
@@ -439,7 +445,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option
     {
         return None;
     }
-    let mut data = vec![0; shard_bytes * shape.data_shards()];
+    let mut data = vec![0; shard_bytes * shape.data_shard_count()];
     let mut missing_shards = Vec::new();
     for (index, shard_buffer) in ShardIndex::all().zip(data.chunks_mut(shard_bytes)) {
         match shards.get(index.get()).and_then(Option::as_ref) {
@@ -456,7 +462,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option
 struct SnapshotReader {
     disks: Arc<RecoveryDisks>,
     backup_number: u64,
-    /// `None` until the first `read`, because looking up the shape blocks on disk or network I/O.
+    /// `None` until the first `read_shard`, because looking up the shape blocks on disk or network I/O.
     shape: Option<Shape>,
     remaining_chunk_numbers: Range<u64>,
     current_chunk: io::Cursor<Vec<u8>>,
@@ -477,13 +483,13 @@ impl Read for SnapshotReader {
                 .get_or_insert_with(|| self.disks.find_backup_shape(self.backup_number));
             let stripe_id =
                 stripe_id_with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
-            let content = self.disks.read_chunk(stripe_id, shape).map_err(|error| {
+            let chunk_bytes = self.disks.read_chunk(stripe_id, shape).map_err(|error| {
                 io::Error::other(format!(
                     "failed to read chunk {chunk_number} of metadata backup {}: {error}",
                     self.backup_number
                 ))
             })?;
-            self.current_chunk = io::Cursor::new(content);
+            self.current_chunk = io::Cursor::new(chunk_bytes);
         }
     }
 }

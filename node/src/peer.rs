@@ -137,10 +137,10 @@ impl Peer {
             .connection
             .grant_write(buffer, range, GRANT_TTL.scaled());
         let grant = grant.map_err(|_| FetchError::ConnectionLost)?;
-        let destination = grant.remote();
+        let remote_range = grant.remote();
         match self
             .request(response_timeout, |request_id| {
-                make_request(request_id, destination)
+                make_request(request_id, remote_range)
             })
             .await?
         {
@@ -156,9 +156,9 @@ impl Peer {
         response_timeout: Duration,
         make_request: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
-        let (sender, receiver) = oneshot::channel();
+        let (response_sender, response_receiver) = oneshot::channel();
         let request_id = self
-            .register_request(sender)
+            .register_request(response_sender)
             .ok_or(FetchError::ConnectionLost)?;
         let round_trip = async {
             let post_result = self
@@ -166,7 +166,9 @@ impl Peer {
                 .post_send(Bytes::from(make_request(request_id).to_bytes()))
                 .await;
             drop(post_result.map_err(|_| FetchError::ConnectionLost)?);
-            receiver.await.map_err(|_| FetchError::ConnectionLost)
+            response_receiver
+                .await
+                .map_err(|_| FetchError::ConnectionLost)
         };
         timeout(response_timeout.scaled(), round_trip)
             .await
@@ -209,13 +211,13 @@ async fn receive_responses(connection: Connection, pending_requests: Arc<Mutex<P
         let Some(request_id) = response.request_id() else {
             break;
         };
-        let sender = pending_requests
+        let response_sender = pending_requests
             .lock()
             .response_senders
             .as_mut()
             .and_then(|senders| senders.remove(&request_id));
         // Ignore send errors: the request may have been cancelled.
-        sender.map(|sender| sender.send(response));
+        response_sender.map(|sender| sender.send(response));
     }
     pending_requests.lock().response_senders = None;
 }

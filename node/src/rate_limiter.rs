@@ -39,12 +39,13 @@ impl RateLimiter {
         let required_ns = (unit_count as u64)
             .saturating_mul(1_000_000_000)
             .checked_div(units_per_second);
-        let backlog = self
+        let backlog_duration = self
             .next_start_at
             .lock()
             .saturating_duration_since(Instant::now());
-        required_ns
-            .is_none_or(|duration_ns| backlog + Duration::from_nanos(duration_ns) <= time_limit)
+        required_ns.is_none_or(|duration_ns| {
+            backlog_duration + Duration::from_nanos(duration_ns) <= time_limit
+        })
     }
 
     /// Reserves time for `unit_count` units. Returns when their processing may start, or `None` if the

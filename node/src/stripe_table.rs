@@ -23,28 +23,28 @@ pub(crate) enum RowFetchError {
     UnexpectedResponse,
 }
 
-/// Returns the stripe id just before `stripe`. Used as the `after` cursor, it makes a scan start at
-/// `stripe`.
-pub(crate) fn previous_stripe_id(stripe: StripeId) -> Option<StripeId> {
-    let previous_id = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
+/// Returns the stripe id just before `stripe_id`. Used as the `after` cursor, it makes a scan start at
+/// `stripe_id`.
+pub(crate) fn previous_stripe_id(stripe_id: StripeId) -> Option<StripeId> {
+    let previous_id = u128::from_be_bytes(stripe_id.to_bytes()).checked_sub(1);
     previous_id.map(|id| StripeId::from_bytes(id.to_be_bytes()))
 }
 
 /// Returns the stripe's row, if it still exists.
-pub(crate) async fn fetch_row(
+pub(crate) async fn fetch_stripe_row(
     metadata: &Metadata,
-    stripe: StripeId,
+    stripe_id: StripeId,
 ) -> Result<Option<StripeRow>, RowFetchError> {
     // The row may have moved to a metadata group that was split from the stripe's original group.
-    for meta_group in metadata.group_with_descendants(stripe.meta_group) {
+    for meta_group in metadata.group_with_descendants(stripe_id.meta_group) {
         let query = IndexQuery::Stripes {
-            after: previous_stripe_id(stripe),
+            after: previous_stripe_id(stripe_id),
             limit: 1,
         };
         let IndexResponse::Stripes(page) = metadata.query(meta_group, query).await?.response else {
             return Err(RowFetchError::UnexpectedResponse);
         };
-        if let Some(row) = page.into_iter().next().filter(|row| row.id == stripe) {
+        if let Some(row) = page.into_iter().next().filter(|row| row.id == stripe_id) {
             return Ok(Some(row));
         }
     }
@@ -84,7 +84,7 @@ pub(crate) struct StripeRowScan {
     /// Metadata groups that remain to be scanned.
     remaining_meta_groups: Vec<MetaGroupId>,
     known_meta_groups: Vec<MetaGroupId>,
-    cursor: Option<StripeId>,
+    after_stripe_id: Option<StripeId>,
 }
 
 impl StripeRowScan {
@@ -105,7 +105,7 @@ impl StripeRowScan {
             fallback,
             remaining_meta_groups,
             known_meta_groups,
-            cursor: None,
+            after_stripe_id: None,
         }
     }
 
@@ -117,7 +117,7 @@ impl StripeRowScan {
                 Some(page) => page,
                 None => self.scan_fallback(meta_group).await?,
             };
-            self.cursor = page.up_to;
+            self.after_stripe_id = page.up_to;
             if page.up_to.is_none() {
                 self.remaining_meta_groups.pop();
             }
@@ -157,7 +157,8 @@ impl StripeRowScan {
         {
             return Ok(None);
         }
-        let (selectors, after, limit) = (self.selectors.clone(), self.cursor, ROWS_PER_PAGE);
+        let (selectors, after, limit) =
+            (self.selectors.clone(), self.after_stripe_id, ROWS_PER_PAGE);
         match self
             .metadata
             .query(
@@ -180,7 +181,7 @@ impl StripeRowScan {
         &self,
         meta_group: MetaGroupId,
     ) -> Result<StripePage<StripeRow>, RowFetchError> {
-        let (after, limit) = (self.cursor, ROWS_PER_PAGE);
+        let (after, limit) = (self.after_stripe_id, ROWS_PER_PAGE);
         let query = match self.fallback {
             ScanFallback::All => IndexQuery::Stripes { after, limit },
             ScanFallback::WithOverrides => IndexQuery::StripesWithOverrides { after, limit },
@@ -202,7 +203,7 @@ mod tests {
     use super::*;
     use std::time::{Duration, Instant};
     use tenfour_metadata::{MetadataServer, MetadataServerConfig};
-    use tenfour_metadata_client::MetadataConfig;
+    use tenfour_metadata_client::MetadataClientOptions;
     use tenfour_metadata_client::api::cluster::ClusterSuccess;
     use tenfour_metadata_client::api::{
         ClusterCommand, Envelope, IndexCommand, Precondition, User,
@@ -220,7 +221,7 @@ mod tests {
             .unwrap()
             .local_addr()
             .unwrap();
-        let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
+        let (cluster, cluster_key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
         let root_user = User {
             access_key: "root".to_owned(),
             secret_key: "secret".to_owned(),
@@ -232,7 +233,7 @@ mod tests {
         let config = MetadataServerConfig::new(
             1,
             cluster,
-            key.clone(),
+            cluster_key.clone(),
             replicas,
             listen_address,
             dir.to_owned(),
@@ -244,9 +245,9 @@ mod tests {
         };
         let (server, started_at) = (MetadataServer::start(config).await.unwrap(), Instant::now());
         loop {
-            match Metadata::connect(MetadataConfig::new(
+            match Metadata::connect(MetadataClientOptions::new(
                 cluster,
-                key.clone(),
+                cluster_key.clone(),
                 vec![listen_address],
             ))
             .await
@@ -274,8 +275,8 @@ mod tests {
         };
         let config_version = metadata.refresh_config().await.unwrap().version;
         let lease = metadata.acquire_lease("test").await.unwrap();
-        for placement_group in 0..placement_group_count {
-            let key = ObjectKey::new(&format!("object-{placement_group}")).unwrap();
+        for placement_group_id in 0..placement_group_count {
+            let key = ObjectKey::new(&format!("object-{placement_group_id}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
             let (mut stripe_ticket, command_ticket) =
                 (lease.allocate_stripe(meta_group), lease.allocate_command());
@@ -285,12 +286,12 @@ mod tests {
             };
             let row = StripeRow {
                 id: stripe_ticket.id(),
-                group: PlacementGroupId(placement_group),
+                group: PlacementGroupId(placement_group_id),
                 epoch: Epoch(0),
                 data_bytes: 5,
                 live_bytes: 0,
                 digests: [Digest([7; 16]); 14],
-                overrides: if placement_group % 2 == 0 {
+                overrides: if placement_group_id % 2 == 0 {
                     vec![shard_override]
                 } else {
                     Vec::new()
@@ -323,7 +324,7 @@ mod tests {
             stripe_ticket.mark_commit_sent();
             let envelope = Envelope {
                 id: command_ticket.id(),
-                config: config_version,
+                config_version,
                 command: put_command,
             };
             metadata
@@ -416,7 +417,9 @@ mod tests {
         );
         let index = ShardIndex::new(3).unwrap();
         let override_selectors: Vec<StripeSelector> = (0..1433)
-            .map(|group| StripeSelector::OverridesOfSlot(PlacementGroupId(group), index))
+            .map(|placement_group_id| {
+                StripeSelector::OverridesOfSlot(PlacementGroupId(placement_group_id), index)
+            })
             .collect();
         assert!(
             !prefers_full_scan(&override_selectors, 2048),

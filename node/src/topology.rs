@@ -38,7 +38,7 @@ impl TopologyFileUpdater {
                     if is_stale && !store.is_poisoned() && metadata.level() >= STORED_TOPOLOGY_LEVEL
                     {
                         let start_write = || {
-                            BackgroundTask::spawn(save_topology_or_wait(
+                            BackgroundTask::spawn(save_topology_with_backoff(
                                 store,
                                 Arc::clone(&topology),
                             ))
@@ -88,7 +88,7 @@ fn current_topology(
     })
 }
 
-async fn save_topology_or_wait(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) {
+async fn save_topology_with_backoff(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) {
     if let Ok(Err(error)) = store
         .run_blocking(move |store| store.save_topology(topology))
         .await

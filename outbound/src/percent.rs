@@ -8,7 +8,10 @@ pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
     while let Some(byte) = bytes.next() {
         out.push(match byte {
             b'%' => {
-                let (high, low) = (hex_digit(bytes.next()?)?, hex_digit(bytes.next()?)?);
+                let (high, low) = (
+                    parse_hex_digit(bytes.next()?)?,
+                    parse_hex_digit(bytes.next()?)?,
+                );
                 high << 4 | low
             }
             b'+' if plus_is_space => b' ',
@@ -18,7 +21,7 @@ pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
     String::from_utf8(out).ok()
 }
 
-fn hex_digit(byte: u8) -> Option<u8> {
+fn parse_hex_digit(byte: u8) -> Option<u8> {
     char::from(byte)
         .to_digit(16)
         .and_then(|digit| u8::try_from(digit).ok())

@@ -21,7 +21,7 @@ pub enum TlsClientError {
 
 /// Builds a TLS configuration that trusts only the certificates in `ca_file`, or the system's
 /// certificates if `ca_file` is `None`. Blocks the calling thread while reading the certificates.
-pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
+pub fn build_config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

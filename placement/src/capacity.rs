@@ -51,15 +51,15 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
         &disk_free_by_node.iter().map(Vec::len).collect::<Vec<_>>(),
         shape,
     );
-    if max_tolerance.disks == max_tolerance.nodes {
+    if max_tolerance.disk_losses == max_tolerance.node_losses {
         return node_estimate;
     }
     let min_tolerance = max_tolerance.required_when_full();
     let disk_estimate = capacity_for_tolerances(
         &disk_free_by_node.concat(),
         shape,
-        max_tolerance.disks,
-        min_tolerance.disks,
+        max_tolerance.disk_losses,
+        min_tolerance.disk_losses,
     );
     // The node estimate ignores the limit on a stripe's shards per disk. The disk estimate ignores
     // the limit per node. Check both limits together, since the disks with free space may all be in
@@ -68,8 +68,8 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
         let bytes_for_shards =
             |shard_count: usize| bytes_per_shard.saturating_mul(shard_count as u64);
         let usable_node_bytes = |disk_free_bytes: &Vec<u64>| {
-            let usable_disk_bytes = disk_free_bytes.iter().map(|disk_free_by_node| {
-                bytes_for_shards(min_tolerance.max_shards_per_disk()).min(*disk_free_by_node)
+            let usable_disk_bytes = disk_free_bytes.iter().map(|free_bytes| {
+                bytes_for_shards(min_tolerance.max_shards_per_disk()).min(*free_bytes)
             });
             usable_disk_bytes
                 .fold(0, u64::saturating_add)
@@ -79,11 +79,13 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
             .iter()
             .map(usable_node_bytes)
             .fold(0, u64::saturating_add)
-            >= bytes_for_shards(shape.total_shards())
+            >= bytes_for_shards(shape.total_shard_count())
     };
     let upper_bound_bytes = node_estimate.shard_bytes.min(disk_estimate.shard_bytes);
-    let shard_bytes = max_satisfying(upper_bound_bytes / shape.total_shards() as u64, stripes_fit)
-        * shape.total_shards() as u64;
+    let shard_bytes = max_satisfying(
+        upper_bound_bytes / shape.total_shard_count() as u64,
+        stripes_fit,
+    ) * shape.total_shard_count() as u64;
     FreeCapacity {
         shard_bytes,
         bytes_at_full_tolerance: shard_bytes
@@ -118,7 +120,7 @@ fn capacity_for_tolerances(
         // were more domains than shards per stripe, fewer domains than shards have space left.
         // Otherwise only one domain is known to be full.
         remaining_free_bytes
-            .truncate((remaining_free_bytes.len() - 1).min(shape.total_shards() - 1));
+            .truncate((remaining_free_bytes.len() - 1).min(shape.total_shard_count() - 1));
     }
     capacity
 }
@@ -127,8 +129,8 @@ fn capacity_for_tolerances(
 /// nodes that get one extra shard.
 fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     (
-        (shape.total_shards() / node_count) as u64,
-        (shape.total_shards() % node_count) as u64,
+        (shape.total_shard_count() / node_count) as u64,
+        (shape.total_shard_count() % node_count) as u64,
     )
 }
 
@@ -139,7 +141,7 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
 /// `remaining_free_bytes` holds each node's free bytes, in descending order. This function
 /// subtracts the bytes used, and sorts the slice again.
 fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
-    let (base_shards, nodes_with_extra) = shards_per_node(remaining_free_bytes.len(), shape);
+    let (base_shard_count, extra_shard_count) = shards_per_node(remaining_free_bytes.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
         remaining_free_bytes.first().copied().unwrap_or(0),
         remaining_free_bytes.last().copied().unwrap_or(0),
@@ -147,13 +149,13 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     let total_free_bytes = remaining_free_bytes
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
-    // Every node stores `base_shards` shards of each stripe, and may store one extra. Treat all the
+    // Every node stores `base_shard_count` shards of each stripe, and may store one extra. Treat all the
     // stripes as one large stripe whose shards have `bytes_per_shard` bytes. This closure returns
     // how many bytes of extra shards a node can store while it keeps `reserved_bytes` free.
     let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, reserved_bytes: u64| {
         u128::from(
             free_bytes
-                .saturating_sub(bytes_per_shard.saturating_mul(base_shards))
+                .saturating_sub(bytes_per_shard.saturating_mul(base_shard_count))
                 .saturating_sub(reserved_bytes)
                 .min(bytes_per_shard),
         )
@@ -163,26 +165,29 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
             .iter()
             .map(|free_bytes| extra_shard_bytes(*free_bytes, bytes_per_shard, reserved_bytes))
             .sum::<u128>()
-            >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
+            >= u128::from(bytes_per_shard) * u128::from(extra_shard_count)
     };
-    let bytes_per_shard_max = (total_free_bytes / shape.total_shards() as u64)
-        .min(min_free_bytes.checked_div(base_shards).unwrap_or(u64::MAX));
+    let bytes_per_shard_max = (total_free_bytes / shape.total_shard_count() as u64).min(
+        min_free_bytes
+            .checked_div(base_shard_count)
+            .unwrap_or(u64::MAX),
+    );
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
         extra_shards_fit(bytes_per_shard, 0)
     });
     // Find the most free space that nodes can keep while the extra shards still fit. The extra
     // shards then go to the emptiest nodes, which evens out the free space.
-    let reserved_bytes = max_satisfying(max_free_bytes, |water_level| {
-        extra_shards_fit(bytes_per_shard, water_level)
+    let reserved_bytes = max_satisfying(max_free_bytes, |reserved_bytes| {
+        extra_shards_fit(bytes_per_shard, reserved_bytes)
     });
     for free_bytes in remaining_free_bytes.iter_mut() {
         let used_bytes = bytes_per_shard
-            .saturating_mul(base_shards)
+            .saturating_mul(base_shard_count)
             .saturating_add(extra_shard_bytes(*free_bytes, bytes_per_shard, reserved_bytes) as u64);
         *free_bytes = free_bytes.saturating_sub(used_bytes);
     }
     remaining_free_bytes.sort_unstable_by(|a, b| b.cmp(a));
-    bytes_per_shard.saturating_mul(shape.total_shards() as u64)
+    bytes_per_shard.saturating_mul(shape.total_shard_count() as u64)
 }
 
 /// Returns the highest number up to `max` that satisfies `predicate`, by binary search. `predicate`
@@ -224,9 +229,9 @@ mod tests {
     }
 
     #[test]
-    fn small_disks_limit_usable_capacity() {
-        let free_per_node = |small_count: usize, large_count: usize| {
-            [vec![640; small_count], vec![3072; large_count]].concat()
+    fn small_nodes_limit_usable_capacity() {
+        let free_per_node = |small_node_count: usize, large_node_count: usize| {
+            [vec![640; small_node_count], vec![3072; large_node_count]].concat()
         };
         assert_eq!(
             full_shape_capacity(&free_per_node(11, 3)),
@@ -307,7 +312,7 @@ mod tests {
             remaining_shard_capacity.sort_unstable_by(|a, b| b.cmp(a));
             let node_count = remaining_shard_capacity
                 .iter()
-                .filter(|free_bytes| **free_bytes > 0)
+                .filter(|free_shard_count| **free_shard_count > 0)
                 .count();
             if node_count == 0
                 || tolerance_with_even_spread(node_count, Shape::FULL)

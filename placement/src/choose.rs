@@ -56,14 +56,14 @@ impl ClusterMap {
         has_space: impl Fn(DiskId) -> bool,
     ) -> Vec<ShardIndex> {
         let mut shards_by_node: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
-        let total_shards = shape.total_shards();
+        let shard_count = shape.total_shard_count();
         for index in shape.shards() {
             shards_by_node
                 .entry(self.node_of(disks[index.get()]))
                 .or_default()
                 .push(index);
         }
-        if shards_by_node.len() == total_shards {
+        if shards_by_node.len() == shard_count {
             return Vec::new();
         }
         let writable_disks = self
@@ -74,12 +74,12 @@ impl ClusterMap {
             .map(|(_, disk)| disk.node)
             .collect::<BTreeSet<_>>()
             .len()
-            .clamp(1, total_shards);
+            .clamp(1, shard_count);
         let mut shard_lists_longest_first: Vec<Vec<ShardIndex>> =
             shards_by_node.into_values().collect();
         shard_lists_longest_first.sort_by_key(|shards| Reverse(shards.len()));
         let even_share = |node_rank: usize| {
-            total_shards / node_count + usize::from(node_rank < total_shards % node_count)
+            shard_count / node_count + usize::from(node_rank < shard_count % node_count)
         };
         shard_lists_longest_first
             .into_iter()

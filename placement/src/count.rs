@@ -35,10 +35,8 @@ pub fn recommended_group_count(disk_count: usize, feature_level: Level) -> usize
         .saturating_mul(SLOTS_PER_DISK_MIN)
         .div_ceil(TOTAL_SHARDS);
     match needed_group_count.clamp(GROUPS_MIN, group_count_max(feature_level)) {
-        needed_group_count if needed_group_count > LEGACY_GROUPS_MAX => {
-            needed_group_count.next_multiple_of(EXTENDED_GROUPS_STEP)
-        }
-        needed_group_count => needed_group_count.next_power_of_two(),
+        count if count > LEGACY_GROUPS_MAX => count.next_multiple_of(EXTENDED_GROUPS_STEP),
+        count => count.next_power_of_two(),
     }
 }
 

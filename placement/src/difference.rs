@@ -34,8 +34,8 @@ pub struct MapDelta {
 /// The new value of one placement group slot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ChangedSlot {
-    group: PlacementGroupId,
-    index: ShardIndex,
+    group_id: PlacementGroupId,
+    shard_index: ShardIndex,
     slot: Slot,
 }
 
@@ -60,12 +60,12 @@ impl MapDelta {
             if old_group == Some(new_group) {
                 continue;
             }
-            for index in ShardIndex::all() {
-                let slot: &Slot = new_group.slot(index);
-                if old_group.map(|group| group.slot(index)) != Some(slot) {
+            for shard_index in ShardIndex::all() {
+                let slot: &Slot = new_group.slot(shard_index);
+                if old_group.map(|group| group.slot(shard_index)) != Some(slot) {
                     changed_slots.push(ChangedSlot {
-                        group: PlacementGroupId(group_index as u32),
-                        index,
+                        group_id: PlacementGroupId(group_index as u32),
+                        shard_index,
                         slot: slot.clone(),
                     });
                 }
@@ -105,7 +105,7 @@ impl MapDelta {
     ) -> Result<ClusterMap, DeltaError> {
         let (mut map, mut expected_checksum): (ClusterMap, Option<u64>) = (old_map.clone(), None);
         for delta in deltas {
-            delta.apply_changes(&mut map)?;
+            delta.apply_without_checksum(&mut map)?;
             expected_checksum = Some(delta.checksum);
         }
         match expected_checksum {
@@ -116,7 +116,7 @@ impl MapDelta {
         }
     }
 
-    fn apply_changes(&self, map: &mut ClusterMap) -> Result<(), DeltaError> {
+    fn apply_without_checksum(&self, map: &mut ClusterMap) -> Result<(), DeltaError> {
         if map.epoch != self.from_epoch {
             return Err(DeltaError::EpochMismatch);
         }
@@ -133,9 +133,15 @@ impl MapDelta {
         map.groups.resize_with(group_count, || PlacementGroup {
             slots: std::array::from_fn(|_| placeholder_slot()),
         });
-        for ChangedSlot { group, index, slot } in &self.changed_slots {
-            let placement_group: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
-            placement_group.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()]
+        for ChangedSlot {
+            group_id,
+            shard_index,
+            slot,
+        } in &self.changed_slots
+        {
+            let placement_group: Option<&mut PlacementGroup> =
+                map.groups.get_mut(group_id.0 as usize);
+            placement_group.ok_or(DeltaError::ChecksumMismatch)?.slots[shard_index.get()]
                 .clone_from(slot);
         }
         apply_entry_changes(&mut map.nodes, &self.nodes);
@@ -146,16 +152,16 @@ impl MapDelta {
 }
 
 fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
-    old: &BTreeMap<K, V>,
-    new: &BTreeMap<K, V>,
+    old_entries: &BTreeMap<K, V>,
+    new_entries: &BTreeMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
-    let removed_entries = old
+    let removed_entries = old_entries
         .keys()
-        .filter(|key| !new.contains_key(key))
+        .filter(|key| !new_entries.contains_key(key))
         .map(|key| (*key, None));
-    let changed_entries = new
+    let changed_entries = new_entries
         .iter()
-        .filter(|(key, value)| old.get(key) != Some(value));
+        .filter(|(key, value)| old_entries.get(key) != Some(value));
     removed_entries
         .chain(changed_entries.map(|(key, value)| (*key, Some(value.clone()))))
         .collect()

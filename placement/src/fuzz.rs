@@ -80,7 +80,7 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
     }
 }
 
-fn stripe_with_override(map: &ClusterMap, group_id: PlacementGroupId) -> StripeRow {
+fn stripe_with_override(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
     let id = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
@@ -95,7 +95,7 @@ fn stripe_with_override(map: &ClusterMap, group_id: PlacementGroupId) -> StripeR
     let digests = [Digest([0; 16]); 14];
     StripeRow {
         id,
-        group: group_id,
+        group,
         epoch: map.epoch,
         data_bytes: 1,
         live_bytes: 1,
@@ -112,7 +112,7 @@ fn stripe_with_override(map: &ClusterMap, group_id: PlacementGroupId) -> StripeR
 fn check_replan(map: &ClusterMap) {
     let rebalanced_groups = rebalance(&map.groups, map);
     assert_eq!(rebalanced_groups.len(), map.groups.len());
-    let moves = crate::diff(&map.groups, &rebalanced_groups);
+    let moves = crate::moves_between(&map.groups, &rebalanced_groups);
     assert_eq!(count_changed_slots(map, &rebalanced_groups), moves.len());
     let no_eligible_disk = map.disks.values().all(|disk| {
         let node = map.nodes.get(&disk.node);
@@ -125,7 +125,7 @@ fn check_replan(map: &ClusterMap) {
             .is_some_and(|disk| disk.state == crate::DiskState::Up)
     };
     let reassignment_moves =
-        crate::diff(&map.groups, &crate::reassign_lost_slots(&map.groups, map));
+        crate::moves_between(&map.groups, &crate::reassign_lost_slots(&map.groups, map));
     assert!(
         reassignment_moves
             .iter()
@@ -150,8 +150,8 @@ fn check_replan(map: &ClusterMap) {
 }
 
 fn count_changed_slots(map: &ClusterMap, new_groups: &[PlacementGroup]) -> usize {
-    let slot_disks = |new_groups: &[PlacementGroup]| {
-        new_groups
+    let slot_disks = |groups: &[PlacementGroup]| {
+        groups
             .iter()
             .flat_map(|placement_group| &placement_group.slots)
             .map(|slot| slot.disk)
@@ -160,7 +160,7 @@ fn count_changed_slots(map: &ClusterMap, new_groups: &[PlacementGroup]) -> usize
     slot_disks(&map.groups)
         .into_iter()
         .zip(slot_disks(new_groups))
-        .filter(|(old, new)| old != new)
+        .filter(|(old_disk, new_disk)| old_disk != new_disk)
         .count()
 }
 

@@ -20,7 +20,7 @@
 //! - Nothing moves to a node that is down.
 
 use crate::map::{ClusterMap, DiskState, NodeState, PlacementGroup, Slot};
-use crate::moves::{PlannedMove, diff};
+use crate::moves::{PlannedMove, moves_between};
 use crate::plan::{rebalance, slot_after_move};
 use crate::redundancy::node_tolerance;
 use crate::spread::{FailureDomains, ShardCounts};
@@ -55,7 +55,7 @@ impl ClusterMap {
     }
 
     /// Returns the default limit on concurrent slot moves.
-    pub fn max_concurrent_moves(&self) -> usize {
+    pub fn default_max_concurrent_moves(&self) -> usize {
         (self.groups.len() * TOTAL_SHARDS / CONCURRENT_MOVES_DIVISOR).max(CONCURRENT_MOVES_MIN)
     }
 }
@@ -97,7 +97,7 @@ fn select_moves(
     mut move_budget: usize,
     is_allowed_destination: impl Fn(DiskId) -> bool,
 ) -> PendingMoves {
-    let moves = diff(&map.groups, &rebalance(&map.groups, map));
+    let moves = moves_between(&map.groups, &rebalance(&map.groups, map));
     let unstarted_count = moves.len();
     let mut moves_by_group: BTreeMap<_, Vec<PlannedMove>> = BTreeMap::new();
     for slot_move in moves {
@@ -161,10 +161,10 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
         .iter()
         .filter(|(_, disk)| disk.node == new_node && disk.state != DiskState::Poisoned)
         .collect();
-    let mut slot_counts = vec![0u64; replacement_disks.len()];
+    let mut total_slots_per_disk = vec![0u64; replacement_disks.len()];
     let mut groups = map.groups.clone();
     for group in &mut groups {
-        let mut group_slot_counts = vec![0u64; replacement_disks.len()];
+        let mut group_slots_per_disk = vec![0u64; replacement_disks.len()];
         for slot in &mut group.slots {
             if map.node_of(slot.disk) != Some(old_node) {
                 continue;
@@ -177,8 +177,8 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
                         .map_or(1, |(_, disk)| disk.weight.max(1)),
                 );
                 (
-                    group_slot_counts[replacement_index],
-                    (slot_counts[replacement_index] + 1).saturating_mul(1 << 20) / weight,
+                    group_slots_per_disk[replacement_index],
+                    (total_slots_per_disk[replacement_index] + 1).saturating_mul(1 << 20) / weight,
                     replacement_index,
                 )
             };
@@ -187,11 +187,11 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
                 return map.groups.clone();
             };
             (
-                group_slot_counts[replacement_index],
-                slot_counts[replacement_index],
+                group_slots_per_disk[replacement_index],
+                total_slots_per_disk[replacement_index],
             ) = (
-                group_slot_counts[replacement_index] + 1,
-                slot_counts[replacement_index] + 1,
+                group_slots_per_disk[replacement_index] + 1,
+                total_slots_per_disk[replacement_index] + 1,
             );
             *slot = slot_after_move(slot, *replacement_disks[replacement_index].0, map);
         }

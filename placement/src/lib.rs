@@ -53,7 +53,7 @@ pub use growth::{
     PendingMoves, move_slots_back_to_node, moves_beyond_limit, next_moves, replace_node,
 };
 pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
-pub use moves::{PlannedMove, diff};
+pub use moves::{PlannedMove, moves_between};
 pub use plan::{plan, reassign_lost_slots, rebalance};
 pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
 pub use shape::{NODE_TOLERANCE_DEFAULT, NODE_TOLERANCE_MAX, widest_shape};

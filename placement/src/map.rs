@@ -171,7 +171,7 @@ impl ClusterMap {
         index: ShardIndex,
     ) -> impl Iterator<Item = DiskId> {
         let override_disk = row.override_for(index);
-        let slot = if override_disk.is_none() && row.shape().stores(index) {
+        let slot = if override_disk.is_none() && row.shape().stores_shard(index) {
             self.placement_group(row.group)
                 .map(|group| group.slot(index))
         } else {
@@ -191,7 +191,7 @@ impl ClusterMap {
     /// elsewhere. Returns `None` for a shard that a shortened stripe omits.
     pub fn home_disk_of(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         self.placement_group(row.group)
-            .filter(|_| row.shape().stores(index))
+            .filter(|_| row.shape().stores_shard(index))
             .map(|group| group.slot(index).disk)
     }
 
@@ -346,22 +346,22 @@ mod tests {
             disk: DiskId(2),
             sources: sources.iter().copied().map(DiskId).collect(),
         };
-        let holder = |map: &ClusterMap, sources| {
+        let holder_disk_id = |map: &ClusterMap, sources| {
             map.guaranteed_holder(&make_slot(sources))
                 .map(|disk| disk.0)
         };
         assert_eq!(
-            (holder(&map, &[]), holder(&map, &[14, 9])),
+            (holder_disk_id(&map, &[]), holder_disk_id(&map, &[14, 9])),
             (Some(2), Some(14))
         );
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         assert_eq!(
-            (holder(&map, &[14]), holder(&map, &[14, 9])),
+            (holder_disk_id(&map, &[14]), holder_disk_id(&map, &[14, 9])),
             (Some(14), None)
         );
         map.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Down;
         assert_eq!(
-            holder(&map, &[14]),
+            holder_disk_id(&map, &[14]),
             None,
             "shards written since the move are only on the slot's new disk"
         );

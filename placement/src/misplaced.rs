@@ -155,10 +155,10 @@ impl ClusterMap {
                 .filter(|disk| !self.needs_rebuild(*disk))
         };
         let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let nodes = row
+        let shard_nodes = row
             .shards()
             .filter_map(|index| self.node_of(disk_of_shard(index)?));
-        nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
+        shard_nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
         let colocated_shard_count = |index: ShardIndex| {
             disk_of_shard(index)
                 .and_then(|disk| self.node_of(disk))
@@ -369,13 +369,13 @@ mod tests {
         };
         [(1, "a"), (2, "b"), (3, "c"), (4, "a")]
             .iter()
-            .for_each(|(node, rack)| set_rack(&mut map, *node, rack));
+            .for_each(|(node_id, rack)| set_rack(&mut map, *node_id, rack));
         map.groups = plan(&map, 64);
         let old_map = map.clone();
         set_rack(&mut map, 1, "b");
         map.groups = rebalance(&map.groups, &map);
         let mut reduced_tolerance_count = 0;
-        for group_id in (0..64).map(PlacementGroupId) {
+        for group in (0..64).map(PlacementGroupId) {
             let id = StripeId {
                 meta_group: MetaGroupId(1),
                 lease: LeaseId(1),
@@ -384,7 +384,7 @@ mod tests {
             let (digests, epoch) = ([Digest([0; 16]); 14], Epoch(1));
             let stripe_at_home = StripeRow {
                 id,
-                group: group_id,
+                group,
                 epoch,
                 data_bytes: 1,
                 live_bytes: 1,
@@ -410,18 +410,15 @@ mod tests {
                 overrides: vec![PlacementOverride { index, disk }],
                 ..stripe_at_home.clone()
             };
-            for moving_index in ShardIndex::all().filter(|index| {
-                !map.groups[group_id.0 as usize]
-                    .slot(*index)
-                    .sources
-                    .is_empty()
-            }) {
+            for moving_index in ShardIndex::all()
+                .filter(|index| !map.groups[group.0 as usize].slot(*index).sources.is_empty())
+            {
                 if !map.move_reduces_tolerance(&row, moving_index, |_| true) {
                     continue;
                 }
                 reduced_tolerance_count += 1;
                 let mut repaired_map = map.clone();
-                repaired_map.groups[group_id.0 as usize].slots[moving_index.get()]
+                repaired_map.groups[group.0 as usize].slots[moving_index.get()]
                     .sources
                     .clear();
                 assert_eq!(

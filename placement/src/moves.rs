@@ -15,7 +15,10 @@ pub struct PlannedMove {
 
 /// Returns a move for each slot whose disk differs, ordered by group and shard index. Ignores
 /// placement groups that exist in only one of the two lists.
-pub fn diff(old_groups: &[PlacementGroup], new_groups: &[PlacementGroup]) -> Vec<PlannedMove> {
+pub fn moves_between(
+    old_groups: &[PlacementGroup],
+    new_groups: &[PlacementGroup],
+) -> Vec<PlannedMove> {
     let mut moves = Vec::new();
     for (group_index, (old_group, new_group)) in old_groups.iter().zip(new_groups).enumerate() {
         for shard_index in ShardIndex::all() {

@@ -57,7 +57,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     if domains.disks.is_empty() {
         return Vec::new();
     }
-    let table = PlacementTable::solve(
+    let table = PlacementTable::fill_widen_and_balance(
         &domains,
         vec![[VACANT_SLOT; TOTAL_SHARDS]; group_count],
         vec![[true; TOTAL_SHARDS]; group_count],
@@ -109,7 +109,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
         .collect();
     groups_from_table(
         old_groups,
-        &PlacementTable::solve(&domains, rows, may_move_for_balance, map.shape()),
+        &PlacementTable::fill_widen_and_balance(&domains, rows, may_move_for_balance, map.shape()),
         map,
     )
 }
@@ -150,10 +150,10 @@ fn groups_from_table(
     map: &ClusterMap,
 ) -> Vec<PlacementGroup> {
     let updated_group = |(old_group, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
-        let updated_slot = |position: usize| {
+        let updated_slot = |shard_index: usize| {
             slot_after_move(
-                &old_group.slots[position],
-                table.domains.disks[row[position] as usize].id,
+                &old_group.slots[shard_index],
+                table.domains.disks[row[shard_index] as usize].id,
                 map,
             )
         };
@@ -201,7 +201,7 @@ struct PlacementTable<'a> {
 type SlotPosition = (usize, usize);
 
 impl<'a> PlacementTable<'a> {
-    fn solve(
+    fn fill_widen_and_balance(
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
         may_move_for_balance: Vec<[bool; TOTAL_SHARDS]>,
@@ -240,30 +240,30 @@ impl<'a> PlacementTable<'a> {
 
     fn fill_vacant_slots(&mut self) {
         let mut ranking = DiskRanking::new(self.domains, &self.slot_counts);
-        let mut counts = ShardCounts::new(self.domains);
+        let mut shard_counts = ShardCounts::new(self.domains);
         for group_index in 0..self.rows.len() {
             if !self.rows[group_index].contains(&VACANT_SLOT) {
                 continue;
             }
-            self.add_row_counts(group_index, &mut counts);
+            self.add_row_counts(group_index, &mut shard_counts);
             ranking.select_candidates(group_index);
-            for position in 0..TOTAL_SHARDS {
-                if self.rows[group_index][position] == VACANT_SLOT {
+            for shard_index in 0..TOTAL_SHARDS {
+                if self.rows[group_index][shard_index] == VACANT_SLOT {
                     let disk_index = ranking
-                        .next(&counts)
-                        .unwrap_or_else(|| self.best_disk_for(group_index, &counts));
-                    counts.add_shard(disk_index);
-                    self.assign_slot((group_index, position), disk_index);
+                        .next(&shard_counts)
+                        .unwrap_or_else(|| self.best_disk_for(group_index, &shard_counts));
+                    shard_counts.add_shard(disk_index);
+                    self.assign_slot((group_index, shard_index), disk_index);
                     ranking.add_slot(disk_index, self.slot_counts[disk_index] - 1);
                 }
             }
-            self.remove_row_counts(group_index, &mut counts);
+            self.remove_row_counts(group_index, &mut shard_counts);
         }
     }
 
     /// Returns the least crowded disk. Ties go to the least loaded disk, then to the lowest
     /// pseudo-random draw.
-    fn best_disk_for(&self, group_index: usize, counts: &ShardCounts<'_>) -> usize {
+    fn best_disk_for(&self, group_index: usize, shard_counts: &ShardCounts<'_>) -> usize {
         let with_draw = |disk_index: usize| {
             (
                 disk_index,
@@ -277,7 +277,7 @@ impl<'a> PlacementTable<'a> {
             self.cmp_load((a, self.slot_counts[a] + 1), (b, self.slot_counts[b] + 1))
                 .then(draw_a.cmp(&draw_b))
         };
-        let least_crowded_disks = counts
+        let least_crowded_disks = shard_counts
             .least_crowded()
             .into_iter()
             .flat_map(|(_, disks)| disks);
@@ -288,17 +288,17 @@ impl<'a> PlacementTable<'a> {
     }
 
     fn widen_rows(&mut self) {
-        let mut counts = ShardCounts::new(self.domains);
+        let mut shard_counts = ShardCounts::new(self.domains);
         for group_index in 0..self.rows.len() {
-            self.add_row_counts(group_index, &mut counts);
-            while let Some((position, disk_index)) =
-                self.best_widening_move(group_index, &mut counts)
+            self.add_row_counts(group_index, &mut shard_counts);
+            while let Some((shard_index, disk_index)) =
+                self.best_widening_move(group_index, &mut shard_counts)
             {
-                counts.remove_shard(self.rows[group_index][position] as usize);
-                counts.add_shard(disk_index);
-                self.assign_slot((group_index, position), disk_index);
+                shard_counts.remove_shard(self.rows[group_index][shard_index] as usize);
+                shard_counts.add_shard(disk_index);
+                self.assign_slot((group_index, shard_index), disk_index);
             }
-            self.remove_row_counts(group_index, &mut counts);
+            self.remove_row_counts(group_index, &mut shard_counts);
         }
     }
 
@@ -308,33 +308,33 @@ impl<'a> PlacementTable<'a> {
     fn best_widening_move(
         &self,
         group_index: usize,
-        counts: &mut ShardCounts<'_>,
+        shard_counts: &mut ShardCounts<'_>,
     ) -> Option<(usize, usize)> {
-        let evaluate_move = |position: usize| {
-            let current_disk = self.rows[group_index][position] as usize;
-            counts.remove_shard(current_disk);
-            let gain = counts
+        let evaluate_move = |shard_index: usize| {
+            let current_disk = self.rows[group_index][shard_index] as usize;
+            shard_counts.remove_shard(current_disk);
+            let gain = shard_counts
                 .min_crowding()
-                .map(|min_crowding| spread_gain(counts.crowding(current_disk), min_crowding));
-            counts.add_shard(current_disk);
+                .map(|min_crowding| spread_gain(shard_counts.crowding(current_disk), min_crowding));
+            shard_counts.add_shard(current_disk);
             let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
             Some((
-                position,
+                shard_index,
                 current_disk,
-                (gain, self.is_moved_by_this_plan((group_index, position))),
+                (gain, self.is_moved_by_this_plan((group_index, shard_index))),
             ))
         };
-        let (position, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_move).max_by(
+        let (shard_index, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_move).max_by(
             |(_, a, gain_a), (_, b, gain_b)| {
                 gain_a.cmp(gain_b).then_with(|| {
                     self.cmp_load((*a, self.slot_counts[*a]), (*b, self.slot_counts[*b]))
                 })
             },
         )?;
-        counts.remove_shard(current_disk);
-        let new_disk = self.best_disk_for(group_index, counts);
-        counts.add_shard(current_disk);
-        Some((position, new_disk))
+        shard_counts.remove_shard(current_disk);
+        let new_disk = self.best_disk_for(group_index, shard_counts);
+        shard_counts.add_shard(current_disk);
+        Some((shard_index, new_disk))
     }
 
     /// Swaps disks between the slots that a shortened stripe uses and the slots that it omits.
@@ -347,37 +347,38 @@ impl<'a> PlacementTable<'a> {
         if shape == Shape::FULL {
             return;
         }
-        let mut counts = ShardCounts::new(self.domains);
+        let mut shard_counts = ShardCounts::new(self.domains);
         let stored_positions = || shape.shards().map(ShardIndex::get);
         stored_positions()
-            .for_each(|position| counts.add_shard(self.rows[group_index][position] as usize));
+            .for_each(|position| shard_counts.add_shard(self.rows[group_index][position] as usize));
         loop {
             let row = self.rows[group_index].map(|disk_index| disk_index as usize);
             let accepts_new_slots =
                 |position: &usize| self.domains.disks[row[*position]].accepts_new_slots;
-            let mut swaps = Vec::new();
+            let mut candidate_swaps = Vec::new();
             for stored_position in stored_positions().filter(accepts_new_slots) {
-                counts.remove_shard(row[stored_position]);
-                for omitted_position in (shape.data_shards()..DATA_SHARDS).filter(accepts_new_slots)
+                shard_counts.remove_shard(row[stored_position]);
+                for omitted_position in
+                    (shape.data_shard_count()..DATA_SHARDS).filter(accepts_new_slots)
                 {
                     let gain = spread_gain(
-                        counts.crowding(row[stored_position]),
-                        counts.crowding(row[omitted_position]),
+                        shard_counts.crowding(row[stored_position]),
+                        shard_counts.crowding(row[omitted_position]),
                     );
                     let are_moving = [stored_position, omitted_position]
                         .map(|position| self.is_moved_by_this_plan((group_index, position)));
-                    swaps.push((gain, are_moving, stored_position, omitted_position));
+                    candidate_swaps.push((gain, are_moving, stored_position, omitted_position));
                 }
-                counts.add_shard(row[stored_position]);
+                shard_counts.add_shard(row[stored_position]);
             }
-            let best_swap = swaps.into_iter().max();
+            let best_swap = candidate_swaps.into_iter().max();
             let Some((_, _, stored_position, omitted_position)) =
                 best_swap.filter(|(gain, ..)| *gain > (0, 0, 0))
             else {
                 return;
             };
-            counts.remove_shard(row[stored_position]);
-            counts.add_shard(row[omitted_position]);
+            shard_counts.remove_shard(row[stored_position]);
+            shard_counts.add_shard(row[omitted_position]);
             self.rows[group_index].swap(stored_position, omitted_position);
         }
     }
@@ -389,8 +390,8 @@ impl<'a> PlacementTable<'a> {
         }
         let mut slots_by_disk = vec![BTreeSet::new(); self.slot_counts.len()];
         for (group_index, row) in self.rows.iter().enumerate() {
-            for (position, &disk_index) in row.iter().enumerate() {
-                slots_by_disk[disk_index as usize].insert((group_index, position));
+            for (shard_index, &disk_index) in row.iter().enumerate() {
+                slots_by_disk[disk_index as usize].insert((group_index, shard_index));
             }
         }
         for _ in 0..BALANCE_ROUNDS_MAX {
@@ -444,14 +445,14 @@ impl<'a> PlacementTable<'a> {
             !unvisited.is_empty()
         });
         let mut frontier = vec![source_disk];
-        let mut counts = ShardCounts::new(self.domains);
+        let mut shard_counts = ShardCounts::new(self.domains);
         for _ in 0..MOVE_CHAIN_LENGTH_MAX {
             let mut next_frontier = Vec::new();
             for &disk in &frontier {
                 self.visit_move_destinations(
                     disk,
                     slots_by_disk,
-                    &mut counts,
+                    &mut shard_counts,
                     &mut unvisited_by_rack,
                     |to_disk, slot_position| {
                         predecessors[to_disk] = Some((disk, slot_position));
@@ -480,12 +481,12 @@ impl<'a> PlacementTable<'a> {
     /// with the disk and the first suitable slot. Slots that this plan already moves are tried
     /// first.
     ///
-    /// `counts` is scratch space. It must be empty on entry, and is empty on return.
+    /// `shard_counts` is scratch space. It must be empty on entry, and is empty on return.
     fn visit_move_destinations(
         &self,
         from_disk: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
-        counts: &mut ShardCounts<'_>,
+        shard_counts: &mut ShardCounts<'_>,
         unvisited_by_rack: &mut Vec<(usize, Vec<usize>)>,
         mut visit: impl FnMut(usize, SlotPosition),
     ) {
@@ -502,18 +503,19 @@ impl<'a> PlacementTable<'a> {
                     continue;
                 }
                 let row = self.rows[slot_position.0].map(|disk_index| disk_index as usize);
-                row.iter().for_each(|&disk| counts.add_shard(disk));
-                counts.remove_shard(from_disk);
-                let crowding = counts.crowding(from_disk);
+                row.iter().for_each(|&disk| shard_counts.add_shard(disk));
+                shard_counts.remove_shard(from_disk);
+                let crowding = shard_counts.crowding(from_disk);
                 // As an optimization, skip racks whose count of the row's shards differs from that
                 // of the rack of `from_disk`. If racks have unequal sizes, this usually excludes
                 // most disks.
                 for (_, rack_disks) in unvisited_by_rack
                     .iter_mut()
-                    .filter(|(rack, _)| counts.shards_in_rack(*rack) == crowding.1)
+                    .filter(|(rack, _)| shard_counts.shards_in_rack(*rack) == crowding.1)
                 {
                     matching_disks.extend(
-                        rack_disks.extract_if(.., |to_disk| counts.crowding(*to_disk) == crowding),
+                        rack_disks
+                            .extract_if(.., |to_disk| shard_counts.crowding(*to_disk) == crowding),
                     );
                 }
                 if !matching_disks.is_empty() {
@@ -523,8 +525,8 @@ impl<'a> PlacementTable<'a> {
                 matching_disks
                     .drain(..)
                     .for_each(|to_disk| visit(to_disk, slot_position));
-                counts.add_shard(from_disk);
-                row.iter().for_each(|&disk| counts.remove_shard(disk));
+                shard_counts.add_shard(from_disk);
+                row.iter().for_each(|&disk| shard_counts.remove_shard(disk));
             }
         }
     }
@@ -554,14 +556,18 @@ impl<'a> PlacementTable<'a> {
         (slots_a * self.domains.disks[b].weight).cmp(&(slots_b * self.domains.disks[a].weight))
     }
 
-    fn is_moved_by_this_plan(&self, (group_index, position): SlotPosition) -> bool {
-        self.rows[group_index][position] != self.initial_rows[group_index][position]
+    fn is_moved_by_this_plan(&self, (group_index, shard_index): SlotPosition) -> bool {
+        self.rows[group_index][shard_index] != self.initial_rows[group_index][shard_index]
     }
 
     /// Assigns a slot to `disk_index`. Returns the previous disk, or `disk_index` if the slot was vacant.
-    fn assign_slot(&mut self, (group_index, position): SlotPosition, disk_index: usize) -> usize {
+    fn assign_slot(
+        &mut self,
+        (group_index, shard_index): SlotPosition,
+        disk_index: usize,
+    ) -> usize {
         let previous_disk =
-            std::mem::replace(&mut self.rows[group_index][position], disk_index as u32);
+            std::mem::replace(&mut self.rows[group_index][shard_index], disk_index as u32);
         self.slot_counts[disk_index] += 1;
         if previous_disk == VACANT_SLOT {
             return disk_index;
@@ -570,33 +576,33 @@ impl<'a> PlacementTable<'a> {
         previous_disk as usize
     }
 
-    /// Adds a row's shards to `counts`.
-    fn add_row_counts(&self, group_index: usize, counts: &mut ShardCounts<'_>) {
+    /// Adds a row's shards to `shard_counts`.
+    fn add_row_counts(&self, group_index: usize, shard_counts: &mut ShardCounts<'_>) {
         let assigned_disks = self.rows[group_index]
             .iter()
             .filter(|disk_index| **disk_index != VACANT_SLOT);
-        assigned_disks.for_each(|disk_index| counts.add_shard(*disk_index as usize));
+        assigned_disks.for_each(|disk_index| shard_counts.add_shard(*disk_index as usize));
     }
 
-    /// Removes a row's shards from `counts`. This is cheaper than resetting `counts`, whose size
+    /// Removes a row's shards from `shard_counts`. This is cheaper than resetting `shard_counts`, whose size
     /// grows with the cluster.
-    fn remove_row_counts(&self, group_index: usize, counts: &mut ShardCounts<'_>) {
+    fn remove_row_counts(&self, group_index: usize, shard_counts: &mut ShardCounts<'_>) {
         let assigned_disks = self.rows[group_index]
             .iter()
             .filter(|disk_index| **disk_index != VACANT_SLOT);
-        assigned_disks.for_each(|disk_index| counts.remove_shard(*disk_index as usize));
+        assigned_disks.for_each(|disk_index| shard_counts.remove_shard(*disk_index as usize));
     }
 }
 
 /// Returns how much a shard's crowding decreases if the shard moves from one disk to another.
 /// Crowding counts the row's other shards on a disk's node, in its rack, and on the disk itself.
 /// The result has the same three components.
-fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
+fn spread_gain(current_crowding: Crowding, candidate_crowding: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (
-        decrease(current.0, candidate.0),
-        decrease(current.1, candidate.1),
-        decrease(current.2, candidate.2),
+        decrease(current_crowding.0, candidate_crowding.0),
+        decrease(current_crowding.1, candidate_crowding.1),
+        decrease(current_crowding.2, candidate_crowding.2),
     )
 }
 

@@ -87,11 +87,11 @@ impl<'a> DiskRanking<'a> {
                 true => u64::MAX / same_load_disks.len() as u64 * needed_count as u64,
                 false => u64::MAX,
             };
-            let draws = same_load_disks.iter().map(|&(id, disk_index)| {
+            let disks_with_draws = same_load_disks.iter().map(|&(id, disk_index)| {
                 (load_rank, hash_combine(group_hash, id.0.into()), disk_index)
             });
             self.candidates
-                .extend(draws.filter(|(_, draw, _)| *draw <= max_draw));
+                .extend(disks_with_draws.filter(|(_, draw, _)| *draw <= max_draw));
             if same_load_disks.len() >= needed_count {
                 break;
             }
@@ -99,15 +99,15 @@ impl<'a> DiskRanking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// Returns the best candidate disk on a node that the row does not use yet. `counts` holds the
+    /// Returns the best candidate disk on a node that the row does not use yet. `shard_counts` holds the
     /// row's current shard counts. `None` means that the caller must scan all disks.
-    pub(crate) fn next(&self, counts: &ShardCounts<'_>) -> Option<usize> {
-        let min_crowding = counts.min_crowding_on_unused_nodes()?;
+    pub(crate) fn next(&self, shard_counts: &ShardCounts<'_>) -> Option<usize> {
+        let min_crowding = shard_counts.min_crowding_on_unused_nodes()?;
         let mut disk_indexes = self
             .candidates
             .iter()
             .map(|(_, _, disk_index)| *disk_index as usize);
-        disk_indexes.find(|disk_index| counts.crowding(*disk_index) == min_crowding)
+        disk_indexes.find(|disk_index| shard_counts.crowding(*disk_index) == min_crowding)
     }
 }
 

@@ -41,7 +41,7 @@ impl ClusterMap {
             .shards()
             .filter_map(|index| self.usable_disk_of_shard(row, index))
             .collect();
-        let missing_count = shape.total_shards() - available_shard_disks.len();
+        let missing_count = shape.total_shard_count() - available_shard_disks.len();
         let shard_nodes = available_shard_disks
             .into_iter()
             .filter_map(|disk| self.node_of(disk));
@@ -78,23 +78,23 @@ pub(crate) fn losses_survived<D: Ord>(
     let mut spare_shard_count = shards_by_domain
         .values()
         .sum::<usize>()
-        .checked_sub(shape.data_shards())?;
+        .checked_sub(shape.data_shard_count())?;
     let mut shard_counts: Vec<usize> = shards_by_domain.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
-    let losable_domains = shard_counts.into_iter().take_while(|shard_count| {
+    let survivable_losses = shard_counts.into_iter().take_while(|shard_count| {
         spare_shard_count
             .checked_sub(*shard_count)
             .inspect(|remaining| spare_shard_count = *remaining)
             .is_some()
     });
-    Some(losable_domains.count())
+    Some(survivable_losses.count())
 }
 
 /// Returns how many nodes a stripe can lose in the worst case if it is spread evenly over
 /// `node_count` nodes.
 pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
-    let node_indexes =
-        (0..shape.total_shards()).filter_map(|shard_index| shard_index.checked_rem(node_count));
+    let node_indexes = (0..shape.total_shard_count())
+        .filter_map(|shard_index| shard_index.checked_rem(node_count));
     node_tolerance(
         node_indexes.map(|node_index| NodeId(node_index as u32)),
         shape,

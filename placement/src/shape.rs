@@ -110,7 +110,7 @@ impl ClusterMap {
 mod tests {
     use super::*;
     use crate::map::{Disk, Node};
-    use crate::{Tolerance, diff, plan, reassign_lost_slots, rebalance};
+    use crate::{Tolerance, moves_between, plan, reassign_lost_slots, rebalance};
     use tenfour_types::{
         Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, PlacementOverride,
         ShardIndex, StripeId, StripeRow, Wire,
@@ -151,19 +151,19 @@ mod tests {
     fn assert_tolerant_and_balanced(map: &ClusterMap) {
         let tolerance = map.planned_tolerance(map.shape()).unwrap();
         assert_eq!(
-            tolerance.nodes,
+            tolerance.node_losses,
             map.intended_node_tolerance(),
             "{}",
             map.shape()
         );
-        assert_eq!(diff(&map.groups, &rebalance(&map.groups, map)), []);
+        assert_eq!(moves_between(&map.groups, &rebalance(&map.groups, map)), []);
     }
 
     #[test]
     fn node_count_and_tolerance_determine_shape() {
         let data_shard_counts = |target_tolerance| {
             (1..=8)
-                .map(|node_count| widest_shape(node_count, target_tolerance).data_shards())
+                .map(|node_count| widest_shape(node_count, target_tolerance).data_shard_count())
                 .collect::<Vec<_>>()
         };
         assert_eq!(data_shard_counts(0), [10; 8]);
@@ -178,9 +178,9 @@ mod tests {
         map.disks.get_mut(&DiskId(200)).unwrap().state = DiskState::Poisoned;
         add_node(&mut map, 4, 1);
         map.disks.get_mut(&DiskId(400)).unwrap().state = DiskState::Held;
-        assert_eq!(map.shape().data_shards(), 8);
+        assert_eq!(map.shape().data_shard_count(), 8);
         map.disks.get_mut(&DiskId(300)).unwrap().state = DiskState::Draining;
-        assert_eq!(map.shape().data_shards(), 4);
+        assert_eq!(map.shape().data_shard_count(), 4);
     }
 
     #[test]
@@ -199,12 +199,12 @@ mod tests {
             let map = make_map(node_count, disks_per_node, target_tolerance);
             assert_eq!(map.intended_node_tolerance(), usize::from(target_tolerance));
             assert_tolerant_and_balanced(&map);
-            let layout = vec![disks_per_node as usize; node_count as usize];
-            let predicted_tolerance = Tolerance::for_disks_per_node(&layout, map.shape());
+            let disk_counts = vec![disks_per_node as usize; node_count as usize];
+            let predicted_tolerance = Tolerance::for_disks_per_node(&disk_counts, map.shape());
             assert_eq!(
-                map.tolerance(map.shape()),
+                map.current_tolerance(map.shape()),
                 Some(predicted_tolerance),
-                "{layout:?}"
+                "{disk_counts:?}"
             );
 
             let mut map = make_map(node_count, disks_per_node, 0);
@@ -220,7 +220,11 @@ mod tests {
                 map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
                 map.groups = reassign_lost_slots(&map.groups, &map);
                 let tolerance = map.planned_tolerance(map.shape()).unwrap();
-                assert_eq!(tolerance.nodes, usize::from(target_tolerance), "{layout:?}");
+                assert_eq!(
+                    tolerance.node_losses,
+                    usize::from(target_tolerance),
+                    "{disk_counts:?}"
+                );
             }
             let old_shape = map.shape();
             add_node(&mut map, 9, disks_per_node);
@@ -228,7 +232,8 @@ mod tests {
             assert!(map.shape() > old_shape);
             for shape in [old_shape, map.shape()] {
                 assert!(
-                    map.planned_tolerance(shape).unwrap().nodes >= usize::from(target_tolerance)
+                    map.planned_tolerance(shape).unwrap().node_losses
+                        >= usize::from(target_tolerance)
                 );
             }
         }
@@ -244,14 +249,14 @@ mod tests {
                 Digest([1; 16])
             }
         };
-        for group_id in (0..32).map(PlacementGroupId) {
+        for group in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
                 id: StripeId {
                     meta_group: MetaGroupId(1),
                     lease: LeaseId(1),
                     counter: 1,
                 },
-                group: group_id,
+                group,
                 epoch: Epoch(1),
                 data_bytes: 1,
                 live_bytes: 1,
@@ -265,7 +270,7 @@ mod tests {
                 5
             );
             assert!(map.redundancy(&row).is_fully_redundant());
-            assert!(map.stripe_tolerance(&row).unwrap().nodes >= 1);
+            assert!(map.stripe_tolerance(&row).unwrap().node_losses >= 1);
             for (index, disk) in row.shards().zip([100, 200, 300, 100, 200]) {
                 row.overrides = vec![PlacementOverride {
                     index,
@@ -287,14 +292,14 @@ mod tests {
         map.groups = reassign_lost_slots(&map.groups, &map);
         let mut digests = [Digest([1; 16]); TOTAL_SHARDS];
         digests[9] = StripeRow::OMITTED_DIGEST;
-        for group_id in (0..32).map(PlacementGroupId) {
+        for group in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
                 id: StripeId {
                     meta_group: MetaGroupId(1),
                     lease: LeaseId(1),
                     counter: 1,
                 },
-                group: group_id,
+                group,
                 epoch: Epoch(1),
                 data_bytes: 1,
                 live_bytes: 1,

@@ -15,21 +15,21 @@ use tenfour_types::DiskId;
 /// The disks that may hold placement group slots, and their nodes and racks. Disks, nodes and racks
 /// are each numbered consecutively from 0. A disk is *open* if it may get new slots.
 pub(crate) struct FailureDomains {
-    pub(crate) disks: Vec<DomainDisk>,
-    nodes: Vec<DomainNode>,
+    pub(crate) disks: Vec<IndexedDisk>,
+    nodes: Vec<IndexedNode>,
     /// Per rack, the number of nodes with open disks.
     open_nodes_per_rack: Vec<u32>,
 }
 
 /// A node's rack and its open disks.
-struct DomainNode {
+struct IndexedNode {
     rack_index: usize,
     open_disk_indexes: Vec<usize>,
 }
 
 /// A disk, with the indexes of its node and rack.
 #[derive(Clone, Copy)]
-pub(crate) struct DomainDisk {
+pub(crate) struct IndexedDisk {
     pub(crate) id: DiskId,
     pub(crate) weight: u64,
     /// Whether the disk may get new slots.
@@ -83,7 +83,7 @@ impl FailureDomains {
                 .entry(node.rack.as_str())
                 .or_insert(next_rack_index);
             let node_index = *node_indexes.entry(disk.node).or_insert_with(|| {
-                nodes.push(DomainNode {
+                nodes.push(IndexedNode {
                     rack_index,
                     open_disk_indexes: Vec::new(),
                 });
@@ -94,7 +94,7 @@ impl FailureDomains {
             if accepts_new_slots {
                 nodes[node_index].open_disk_indexes.push(disks.len());
             }
-            disks.push(DomainDisk {
+            disks.push(IndexedDisk {
                 id,
                 weight,
                 accepts_new_slots,
@@ -236,17 +236,17 @@ impl<'a> ShardCounts<'a> {
             .iter()
             .zip(&self.per_node)
             .filter(|(node, _)| !node.open_disk_indexes.is_empty());
-        let node_crowding = open_nodes.map(|(node, &node_shards)| {
+        let counts_and_disks_per_node = open_nodes.map(|(node, &node_shards)| {
             (
                 node_shards,
                 self.per_rack[node.rack_index],
                 &node.open_disk_indexes,
             )
         });
-        let (node_shards, rack_shards, _) = node_crowding
+        let (node_shards, rack_shards, _) = counts_and_disks_per_node
             .clone()
             .min_by_key(|&(node_shards, rack_shards, _)| (node_shards, rack_shards))?;
-        let open_disks = node_crowding
+        let open_disks = counts_and_disks_per_node
             .filter(move |entry| (entry.0, entry.1) == (node_shards, rack_shards))
             .flat_map(|entry| entry.2);
         let min_disk_shards = open_disks
@@ -306,30 +306,30 @@ mod tests {
             }
             let domains = FailureDomains::for_in_service_disks(&map);
             for seed in 0..50 {
-                let (mut counts, mut shard_disks) = (ShardCounts::new(&domains), Vec::new());
+                let (mut shard_counts, mut shard_disks) = (ShardCounts::new(&domains), Vec::new());
                 for step in 0..28 {
                     let random_value = hash_numbers(&[seed, step]) as usize;
                     if step % 3 == 2 {
-                        counts.remove_shard(
+                        shard_counts.remove_shard(
                             shard_disks.swap_remove(random_value % shard_disks.len()),
                         );
                     } else {
                         shard_disks.push(random_value % domains.disks.len());
-                        counts.add_shard(random_value % domains.disks.len());
+                        shard_counts.add_shard(random_value % domains.disks.len());
                     }
-                    let (min_crowding, least_crowded_disks) = counts.least_crowded().unwrap();
+                    let (min_crowding, least_crowded_disks) = shard_counts.least_crowded().unwrap();
                     assert_eq!(
-                        counts.min_crowding(),
+                        shard_counts.min_crowding(),
                         Some(min_crowding),
                         "{node_count} nodes in {rack_count} racks"
                     );
                     assert_eq!(
-                        counts.min_crowding_on_unused_nodes(),
+                        shard_counts.min_crowding_on_unused_nodes(),
                         Some(min_crowding).filter(|crowding| crowding.0 == 0)
                     );
                     let is_least_crowded = |disk_index: &usize| {
                         domains.disks[*disk_index].accepts_new_slots
-                            && counts.crowding(*disk_index) == min_crowding
+                            && shard_counts.crowding(*disk_index) == min_crowding
                     };
                     let expected: BTreeSet<usize> =
                         (0..domains.disks.len()).filter(is_least_crowded).collect();

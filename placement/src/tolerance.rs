@@ -10,16 +10,16 @@ use tenfour_types::{DiskId, NodeId, PlacementOverride, Shape, StripeRow};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
     /// Number of nodes that can be lost, each with all of its disks.
-    pub nodes: usize,
+    pub node_losses: usize,
     /// Number of disks that can be lost. Never less than `nodes`.
-    pub disks: usize,
+    pub disk_losses: usize,
 }
 
 impl Tolerance {
     /// The tolerance with one shard on each of 14 nodes.
     pub const MAX: Self = Self {
-        nodes: PARITY_SHARDS,
-        disks: PARITY_SHARDS,
+        node_losses: PARITY_SHARDS,
+        disk_losses: PARITY_SHARDS,
     };
     /// With this many nodes, a stripe always meets the [minimum
     /// tolerance](Self::required_when_full), even if each node has only one disk.
@@ -32,8 +32,8 @@ impl Tolerance {
         let survivable_node_losses =
             losses_survived(shard_locations.iter().map(|(node, _)| node), shape)?;
         Some(Self {
-            nodes: survivable_node_losses,
-            disks: losses_survived(shard_locations.iter(), shape)?,
+            node_losses: survivable_node_losses,
+            disk_losses: losses_survived(shard_locations.iter(), shape)?,
         })
     }
 
@@ -56,7 +56,7 @@ impl Tolerance {
             *shard_count += 1;
             Some((NodeId(node_index as u32), DiskId(disk_index as u32)))
         };
-        let shard_locations: Vec<_> = (0..shape.total_shards())
+        let shard_locations: Vec<_> = (0..shape.total_shard_count())
             .filter_map(&mut place_shard)
             .collect();
         Self::for_shards(&shard_locations, shape).unwrap_or_default()
@@ -65,8 +65,8 @@ impl Tolerance {
     /// Returns the lower node tolerance and the lower disk tolerance of `self` and `other`.
     pub fn min_with(self, other: Self) -> Self {
         Self {
-            nodes: self.nodes.min(other.nodes),
-            disks: self.disks.min(other.disks),
+            node_losses: self.node_losses.min(other.node_losses),
+            disk_losses: self.disk_losses.min(other.disk_losses),
         }
     }
 
@@ -80,22 +80,22 @@ impl Tolerance {
     /// rejected.
     pub fn required_when_full(self) -> Self {
         self.min_with(Self {
-            nodes: MIN_TOLERANCE_WHEN_FULL,
-            disks: MIN_TOLERANCE_WHEN_FULL,
+            node_losses: MIN_TOLERANCE_WHEN_FULL,
+            disk_losses: MIN_TOLERANCE_WHEN_FULL,
         })
     }
 
     /// Maximum number of shards of one stripe that a node may hold to keep this tolerance.
     pub fn max_shards_per_node(self) -> usize {
         PARITY_SHARDS
-            .checked_div(self.nodes)
+            .checked_div(self.node_losses)
             .unwrap_or(TOTAL_SHARDS)
     }
 
     /// Maximum number of shards of one stripe that a disk may hold to keep this tolerance.
     pub fn max_shards_per_disk(self) -> usize {
         PARITY_SHARDS
-            .checked_div(self.disks)
+            .checked_div(self.disk_losses)
             .unwrap_or(TOTAL_SHARDS)
     }
 
@@ -105,7 +105,7 @@ impl Tolerance {
         let node_capacity = |disk_count: &usize| {
             (disk_count * self.max_shards_per_disk()).min(self.max_shards_per_node())
         };
-        disks_per_node.iter().map(node_capacity).sum::<usize>() >= shape.total_shards()
+        disks_per_node.iter().map(node_capacity).sum::<usize>() >= shape.total_shard_count()
     }
 }
 
@@ -125,7 +125,7 @@ impl ClusterMap {
     ///
     /// Returns `None` if such stripes are unreadable in some placement group, or if there are no
     /// placement groups.
-    pub fn tolerance(&self, shape: Shape) -> Option<Tolerance> {
+    pub fn current_tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
     }
 
@@ -236,15 +236,18 @@ mod tests {
             (&[2; 7], 2, 4),
             (&[1; 20], 4, 4),
         ];
-        for (disks_per_node, nodes, disks) in cases {
-            let expected = Tolerance { nodes, disks };
+        for (disks_per_node, node_losses, disk_losses) in cases {
+            let expected = Tolerance {
+                node_losses,
+                disk_losses,
+            };
             assert_eq!(
                 Tolerance::for_disks_per_node(disks_per_node, Shape::FULL),
                 expected,
                 "{disks_per_node:?}"
             );
             assert_eq!(
-                make_map(disks_per_node).tolerance(Shape::FULL),
+                make_map(disks_per_node).current_tolerance(Shape::FULL),
                 Some(expected),
                 "{disks_per_node:?}"
             );
@@ -258,7 +261,7 @@ mod tests {
         assert_eq!(
             (
                 Tolerance::for_disks_per_node(&[], Shape::FULL),
-                ClusterMap::default().tolerance(Shape::FULL)
+                ClusterMap::default().current_tolerance(Shape::FULL)
             ),
             (Tolerance::default(), None)
         );
@@ -266,13 +269,19 @@ mod tests {
 
     #[test]
     fn minimum_tolerance_needs_enough_nodes_and_enough_disks() {
-        let one_disk_tolerance = Tolerance { nodes: 0, disks: 1 };
+        let one_disk_tolerance = Tolerance {
+            node_losses: 0,
+            disk_losses: 1,
+        };
         assert!(
             one_disk_tolerance.fits(&[4], Shape::FULL)
                 && one_disk_tolerance.fits(&[1, 3], Shape::FULL)
                 && !one_disk_tolerance.fits(&[3], Shape::FULL)
         );
-        let one_node_or_two_disks_tolerance = Tolerance { nodes: 1, disks: 2 };
+        let one_node_or_two_disks_tolerance = Tolerance {
+            node_losses: 1,
+            disk_losses: 2,
+        };
         assert!(
             one_node_or_two_disks_tolerance.fits(&[2, 2, 2, 1], Shape::FULL)
                 && !one_node_or_two_disks_tolerance.fits(&[10, 1, 1, 1], Shape::FULL)
@@ -292,8 +301,11 @@ mod tests {
         map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Draining;
         map.groups = rebalance(&map.groups, &map);
         assert_eq!(
-            map.tolerance(Shape::FULL),
-            Some(Tolerance { nodes: 3, disks: 3 })
+            map.current_tolerance(Shape::FULL),
+            Some(Tolerance {
+                node_losses: 3,
+                disk_losses: 3
+            })
         );
     }
 }

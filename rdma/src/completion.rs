@@ -22,23 +22,26 @@ use tokio::sync::oneshot;
 /// within one second. They are released earlier if the connection handles another event, or if a
 /// task is waiting for memory from the buffer pool.
 pub struct Completion<T> {
-    receiver: oneshot::Receiver<Result<T, OperationError>>,
+    result_rx: oneshot::Receiver<Result<T, OperationError>>,
     /// Tells the connection, on the first pending poll, that a task is waiting for this operation.
     /// `None` once the connection has been notified or the operation has completed.
-    notifier: Option<CompletionNotifier>,
+    waiter_notifier: Option<WaiterNotifier>,
 }
 
-pub(crate) struct CompletionNotifier {
+pub(crate) struct WaiterNotifier {
     pub(crate) open_link: Arc<OpenLink>,
     pub(crate) sequence_number: u64,
 }
 
 impl<T> Completion<T> {
     pub(crate) fn new(
-        receiver: oneshot::Receiver<Result<T, OperationError>>,
-        notifier: Option<CompletionNotifier>,
+        result_rx: oneshot::Receiver<Result<T, OperationError>>,
+        waiter_notifier: Option<WaiterNotifier>,
     ) -> Self {
-        Self { receiver, notifier }
+        Self {
+            result_rx,
+            waiter_notifier,
+        }
     }
 }
 
@@ -46,18 +49,18 @@ impl<T> Future for Completion<T> {
     type Output = Result<T, OperationError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut poll_result = Pin::new(&mut self.receiver).poll(context);
+        let mut poll_result = Pin::new(&mut self.result_rx).poll(context);
         if poll_result.is_pending()
-            && let Some(notifier) = self.notifier.take()
+            && let Some(notifier) = self.waiter_notifier.take()
         {
             notifier
                 .open_link
                 .link
                 .request_completion(notifier.sequence_number);
-            poll_result = Pin::new(&mut self.receiver).poll(context);
+            poll_result = Pin::new(&mut self.result_rx).poll(context);
         }
         poll_result.map(|result| {
-            self.notifier = None;
+            self.waiter_notifier = None;
             result.unwrap_or(Err(OperationError::Flushed))
         })
     }

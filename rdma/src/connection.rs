@@ -8,7 +8,7 @@
 //!
 //! A *grant* permits the peer to access one range of local memory until the grant's TTL expires.
 
-use crate::completion::{Completion, CompletionNotifier};
+use crate::completion::{Completion, WaiterNotifier};
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::domain::OpenLink;
 use crate::engine::QueuePair;
@@ -239,7 +239,7 @@ impl Connection {
         destination: Remote,
         immediate: Option<u32>,
     ) -> Result<Completion<()>, OperationError> {
-        self.prepare_write_source(&source, destination)?;
+        self.validate_and_register_source(&source, destination)?;
         self.post_with_completion(
             [],
             Operation::Write {
@@ -268,14 +268,14 @@ impl Connection {
         self.open_link
             .link
             .register_host_memory(buffer.adopted_memory())?;
-        let (sender, receiver) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         let operations = [(
             Operation::Read { buffer, source },
-            Completer::Buffer(sender),
+            Completer::Buffer(result_tx),
         )];
         let sequence_number = self.post_chain(operations).await?;
         Ok(Completion::new(
-            receiver,
+            result_rx,
             self.completion_notifier(sequence_number),
         ))
     }
@@ -297,7 +297,7 @@ impl Connection {
         destination: Remote,
         message: Bytes,
     ) -> Result<Completion<()>, OperationError> {
-        self.prepare_write_source(&source, destination)?;
+        self.validate_and_register_source(&source, destination)?;
         check_message_size(&message)?;
         let write_operation = (
             Operation::Write {
@@ -344,7 +344,7 @@ impl Connection {
                 return Ok(received);
             };
             match sealed::open(queue_pair, cipher, &received) {
-                Ok(Some(received)) => return Ok(received),
+                Ok(Some(decrypted)) => return Ok(decrypted),
                 Ok(None) => {}
                 Err(error) => self
                     .open_link
@@ -439,9 +439,9 @@ impl Connection {
         self.open_link.link.queue_pair()
     }
 
-    fn completion_notifier(&self, sequence_number: u64) -> Option<CompletionNotifier> {
+    fn completion_notifier(&self, sequence_number: u64) -> Option<WaiterNotifier> {
         match self.open_link.link {
-            Link::Shm(_) => Some(CompletionNotifier {
+            Link::Shm(_) => Some(WaiterNotifier {
                 open_link: self.open_link.clone(),
                 sequence_number,
             }),
@@ -451,7 +451,7 @@ impl Connection {
         }
     }
 
-    fn prepare_write_source(
+    fn validate_and_register_source(
         &self,
         source: &Frozen,
         destination: Remote,
@@ -471,16 +471,16 @@ impl Connection {
         leading_operations: [(Operation, Completer); N],
         last_operation: Operation,
     ) -> Result<Completion<()>, OperationError> {
-        let (sender, receiver) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         let sequence_number = self
             .post_chain(
                 leading_operations
                     .into_iter()
-                    .chain([(last_operation, Completer::Unit(sender))]),
+                    .chain([(last_operation, Completer::WithoutBuffer(result_tx))]),
             )
             .await?;
         Ok(Completion::new(
-            receiver,
+            result_rx,
             self.completion_notifier(sequence_number),
         ))
     }
@@ -495,7 +495,7 @@ impl Connection {
         let (link, send_queue) = (&self.open_link.link, &self.queue_pair().send_queue);
         if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
-            let queue_entry_count = sealed::queue_entry_count(&chain);
+            let queue_entry_count = sealed::encrypted_queue_entry_count(&chain);
             if !send_queue.has_capacity(queue_entry_count) {
                 link.request_completion(u64::MAX);
             }

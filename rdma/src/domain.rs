@@ -34,16 +34,16 @@ pub struct Domain {
 
 struct DomainState {
     /// The RDMA devices with which the pool is registered. They must be dropped before the pool, so
-    /// this field is declared before `local_end`, which owns the pool.
+    /// this field is declared before `local_context`, which owns the pool.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::DeviceSet>>,
-    local_end: LocalEnd,
+    local_context: LocalEnd,
     link_registry: Mutex<LinkRegistry>,
 }
 
 #[derive(Default)]
 struct LinkRegistry {
-    entries: Vec<WeakLink>,
+    links: Vec<WeakLink>,
     /// Number of connections being established.
     reserved_count: usize,
     is_watchdog_running: bool,
@@ -68,17 +68,17 @@ impl Domain {
         let state = Arc::new(DomainState {
             #[cfg(feature = "verbs")]
             devices: open_devices(&config, &pool)?,
-            local_end: LocalEnd { config, pool },
+            local_context: LocalEnd { config, pool },
             link_registry: Mutex::default(),
         });
         let weak_state = Arc::downgrade(&state);
-        state.local_end.pool.set_reclaim_callback(move || {
+        state.local_context.pool.set_reclaim_callback(move || {
             let state = weak_state.upgrade();
             let links = state.map(|state| {
                 state
                     .link_registry
                     .lock()
-                    .entries
+                    .links
                     .iter()
                     .flat_map(WeakLink::upgrade)
                     .collect()
@@ -116,11 +116,11 @@ impl Domain {
 
     /// Returns the domain's pool of registered memory.
     pub fn pool(&self) -> &Pool {
-        &self.state.local_end.pool
+        &self.state.local_context.pool
     }
 
     pub fn providers(&self) -> &[Provider] {
-        &self.state.local_end.config.providers
+        &self.state.local_context.config.providers
     }
 
     /// Whether the domain can listen on and connect to endpoints of this provider.
@@ -129,8 +129,8 @@ impl Domain {
     }
 
     /// Returns the configuration and the pool, which all of the domain's connections share.
-    pub(crate) fn local_end(&self) -> &LocalEnd {
-        &self.state.local_end
+    pub(crate) fn local_context(&self) -> &LocalEnd {
+        &self.state.local_context
     }
 
     /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
@@ -145,12 +145,12 @@ impl Domain {
     /// Reserves capacity for one connection. Fails if the domain would exceed `CONNECTIONS_MAX`.
     pub(crate) fn reserve_connection(&self) -> Result<ConnectionReservation, ConnectError> {
         let mut link_registry = self.state.link_registry.lock();
-        if link_registry.entries.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
+        if link_registry.links.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
             link_registry
-                .entries
-                .retain(|link| link.upgrade().is_some());
+                .links
+                .retain(|weak_link| weak_link.upgrade().is_some());
         }
-        if link_registry.entries.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
+        if link_registry.links.len() + link_registry.reserved_count >= CONNECTIONS_MAX {
             return Err(ConnectError::TooMany);
         }
         link_registry.reserved_count += 1;
@@ -163,16 +163,16 @@ impl Domain {
 /// Creates a pool that all configured providers can use. With `verbs`, its memory is placed on the
 /// NUMA nodes nearest to the RDMA devices.
 fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
-    let name = format!("tenfour-{}", config.name);
+    let pool_name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
     if config.providers.contains(&Provider::Verbs) {
         let numa_nodes = Rails::discover().nearest_numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
-            true => Pool::create_on_numa_nodes(&name, config.pool_bytes, numa_nodes),
-            false => Pool::create_for_devices(&name, config.pool_bytes, numa_nodes),
+            true => Pool::create_on_numa_nodes(&pool_name, config.pool_bytes, numa_nodes),
+            false => Pool::create_for_devices(&pool_name, config.pool_bytes, numa_nodes),
         };
     }
-    Pool::create(&name, config.pool_bytes)
+    Pool::create(&pool_name, config.pool_bytes)
 }
 
 /// Registers the pool with the machine's RDMA devices, if `verbs` is configured.
@@ -202,10 +202,10 @@ impl ConnectionReservation {
     pub(crate) fn register_link(self, link: Link) -> OpenLink {
         let state = &self.domain.state;
         let mut link_registry = state.link_registry.lock();
-        link_registry.entries.push(link.downgrade());
+        link_registry.links.push(link.downgrade());
         if !std::mem::replace(&mut link_registry.is_watchdog_running, true) {
             let check_interval =
-                WATCHDOG_INTERVAL.min(state.local_end.config.tunables.operation_timeout / 2);
+                WATCHDOG_INTERVAL.min(state.local_context.config.tunables.operation_timeout / 2);
             tokio::spawn(run_watchdog(
                 Arc::downgrade(state),
                 check_interval.max(Duration::from_millis(10)),
@@ -250,13 +250,13 @@ impl Drop for OpenLink {
 async fn run_watchdog(weak_state: Weak<DomainState>, check_interval: Duration) {
     loop {
         tokio::time::sleep(check_interval).await;
-        let Some(weak_state) = weak_state.upgrade() else {
+        let Some(state) = weak_state.upgrade() else {
             return;
         };
         let mut timed_out_links = Vec::new();
         {
-            let mut link_registry = weak_state.link_registry.lock();
-            link_registry.entries.retain(|weak_link| {
+            let mut link_registry = state.link_registry.lock();
+            link_registry.links.retain(|weak_link| {
                 let Some(link) = weak_link.upgrade() else {
                     return false;
                 };
@@ -264,13 +264,13 @@ async fn run_watchdog(weak_state: Weak<DomainState>, check_interval: Duration) {
                 // completed does not time out.
                 link.request_completion(0);
                 if link.queue_pair().send_queue.oldest_operation_age()
-                    > Some(weak_state.local_end.config.tunables.operation_timeout)
+                    > Some(state.local_context.config.tunables.operation_timeout)
                 {
                     timed_out_links.push(link);
                 }
                 true
             });
-            if link_registry.entries.is_empty() {
+            if link_registry.links.is_empty() {
                 link_registry.is_watchdog_running = false;
                 return;
             }
@@ -287,7 +287,7 @@ impl fmt::Debug for Domain {
         write!(
             out,
             "Domain({}, {:?}, {:?})",
-            self.state.local_end.config.name,
+            self.state.local_context.config.name,
             self.providers(),
             self.pool()
         )

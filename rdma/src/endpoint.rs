@@ -141,16 +141,15 @@ impl Endpoint {
         let resolved_ips = resolved_endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {
-                let listen_addresses =
-                    listen_addresses_for_name(name.name(), resolved_ips)?.into_iter();
-                listen_addresses
-                    .map(|address| Self::Tcp(SocketAddr::new(address, name.port())))
+                let listen_ips = listen_addresses_for_name(name.name(), resolved_ips)?.into_iter();
+                listen_ips
+                    .map(|ip| Self::Tcp(SocketAddr::new(ip, name.port())))
                     .collect()
             }
             Self::VerbsHost(name) => {
-                let listen_addresses = reachable_addresses(name.name(), resolved_ips)?.into_iter();
-                listen_addresses
-                    .map(|address| Self::Verbs(SocketAddr::new(address, name.port())))
+                let listen_ips = reachable_addresses(name.name(), resolved_ips)?.into_iter();
+                listen_ips
+                    .map(|ip| Self::Verbs(SocketAddr::new(ip, name.port())))
                     .collect()
             }
             Self::Shm(_) | Self::Tcp(_) | Self::Verbs(_) => resolved_endpoints,

@@ -121,8 +121,11 @@ pub fn opening(bytes: &[u8]) -> bool {
     let mut unread_input = bytes;
     let is_valid_first_message =
         poll_once(read_first_message(&mut unread_input)).is_some_and(|result| match result {
-            Ok((first_message, hello)) => {
-                assert!(hello.len() <= HELLO_BYTES_MAX && first_message.ends_with(&hello));
+            Ok((first_message, hello_payload)) => {
+                assert!(
+                    hello_payload.len() <= HELLO_BYTES_MAX
+                        && first_message.ends_with(&hello_payload)
+                );
                 assert_eq!(
                     [&first_message, unread_input].concat(),
                     bytes,
@@ -233,8 +236,17 @@ mod tests {
     #[test]
     fn verbs_messages_are_canonical() {
         use super::message::{Bye, Greeting, Header, Kind};
-        let encode_message =
-            |kind, payload: &[u8]| [&Header { kind, credits: 300 }.encode()[..], payload].concat();
+        let encode_message = |kind, payload: &[u8]| {
+            [
+                &Header {
+                    kind,
+                    returned_credits: 300,
+                }
+                .encode()[..],
+                payload,
+            ]
+            .concat()
+        };
         let (sender_error, receiver_error) = (
             crate::OperationError::RemoteAccess,
             crate::OperationError::ReceiverNotReady,
@@ -252,11 +264,14 @@ mod tests {
             ("closed", encode_message(Kind::Bye(Bye::Closed), b"")),
             (
                 "mine",
-                encode_message(Kind::Bye(Bye::SenderError(sender_error)), b""),
+                encode_message(Kind::Bye(Bye::SenderOperationFailed(sender_error)), b""),
             ),
             (
                 "yours",
-                encode_message(Kind::Bye(Bye::ReceiverError(receiver_error)), b""),
+                encode_message(
+                    Kind::Bye(Bye::RecipientOperationRejected(receiver_error)),
+                    b"",
+                ),
             ),
             (
                 "greeting",
@@ -361,13 +376,13 @@ mod tests {
     fn opening_messages_parse_but_never_authenticate() {
         // Builds the handshake's first message, with a fixed nonce. `hello` is the message's
         // variable-length payload.
-        let encode_first_message = |hello: &[u8], trailing_bytes: &[u8]| {
-            let hello_length = u16::try_from(hello.len()).unwrap().to_le_bytes();
+        let encode_first_message = |hello_payload: &[u8], trailing_bytes: &[u8]| {
+            let hello_length = u16::try_from(hello_payload.len()).unwrap().to_le_bytes();
             [
                 b"10-4 v1\n",
                 &[9; 32][..],
                 &hello_length,
-                hello,
+                hello_payload,
                 trailing_bytes,
             ]
             .concat()

@@ -402,22 +402,33 @@ mod tests {
     async fn both_ends_get_hello_and_same_session_key() {
         let key = ClusterKey::generate();
         let (mut initiator_stream, mut acceptor_stream) = duplex(4096);
-        let (initiator, acceptor) = tokio::join!(
+        let (initiator_session, acceptor_session) = tokio::join!(
             initiate_session(&mut initiator_stream, &key, b"from the left"),
             accept_session(&mut acceptor_stream, &key, &[9; HELLO_BYTES_MAX]),
         );
-        let (initiator, acceptor) = (initiator.unwrap(), acceptor.unwrap());
-        assert_eq!(initiator.peer_hello, [9; HELLO_BYTES_MAX]);
-        assert_eq!(acceptor.peer_hello, b"from the left");
-        assert_eq!(initiator.key.expose_secret(), acceptor.key.expose_secret());
-        assert_ne!(initiator.key.expose_secret(), key.expose_secret());
-        let (initiator, acceptor) = tokio::try_join!(
-            initiator.into_stream_ciphers(&mut initiator_stream),
-            acceptor.into_stream_ciphers(&mut acceptor_stream)
+        let (initiator_session, acceptor_session) =
+            (initiator_session.unwrap(), acceptor_session.unwrap());
+        assert_eq!(initiator_session.peer_hello, [9; HELLO_BYTES_MAX]);
+        assert_eq!(acceptor_session.peer_hello, b"from the left");
+        assert_eq!(
+            initiator_session.key.expose_secret(),
+            acceptor_session.key.expose_secret()
+        );
+        assert_ne!(initiator_session.key.expose_secret(), key.expose_secret());
+        let (initiator_ciphers, acceptor_ciphers) = tokio::try_join!(
+            initiator_session.into_stream_ciphers(&mut initiator_stream),
+            acceptor_session.into_stream_ciphers(&mut acceptor_stream)
         )
         .unwrap();
-        assert_eq!(initiator.channel_binding, acceptor.channel_binding);
-        let (mut sealer, mut opener, mut record) = (initiator.sealer, acceptor.opener, Vec::new());
+        assert_eq!(
+            initiator_ciphers.channel_binding,
+            acceptor_ciphers.channel_binding
+        );
+        let (mut sealer, mut opener, mut record) = (
+            initiator_ciphers.sealer,
+            acceptor_ciphers.opener,
+            Vec::new(),
+        );
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
         assert!(
             record.starts_with(&[23, 3, 3]),
@@ -520,23 +531,31 @@ mod tests {
             [0, SUPPORTS_TLS_FLAG],
             [SUPPORTS_TLS_FLAG; 2],
         ] {
-            let ((mut left, mut relay_left), (mut relay_right, mut right)) =
-                (duplex(4096), duplex(4096));
+            let (
+                (mut initiator_stream, mut relay_to_initiator),
+                (mut relay_to_acceptor, mut acceptor_stream),
+            ) = (duplex(4096), duplex(4096));
             let relay = async move {
                 let (mut initiator_bytes, mut acceptor_bytes) = (
                     [0; FIRST_MESSAGE_HEADER_BYTES],
                     [0; FIRST_MESSAGE_HEADER_BYTES + 32],
                 );
-                relay_left.read_exact(&mut initiator_bytes).await.unwrap();
+                relay_to_initiator
+                    .read_exact(&mut initiator_bytes)
+                    .await
+                    .unwrap();
                 initiator_bytes[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[0];
-                relay_right.write_all(&initiator_bytes).await.unwrap();
-                relay_right.read_exact(&mut acceptor_bytes).await.unwrap();
+                relay_to_acceptor.write_all(&initiator_bytes).await.unwrap();
+                relay_to_acceptor
+                    .read_exact(&mut acceptor_bytes)
+                    .await
+                    .unwrap();
                 acceptor_bytes[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[1];
-                relay_left.write_all(&acceptor_bytes).await.unwrap();
+                relay_to_initiator.write_all(&acceptor_bytes).await.unwrap();
             };
             let results = tokio::join!(
-                initiate(&mut left, &key, b""),
-                accept(&mut right, &key, b""),
+                initiate(&mut initiator_stream, &key, b""),
+                accept(&mut acceptor_stream, &key, b""),
                 relay
             );
             assert!(
@@ -553,7 +572,8 @@ mod tests {
     #[tokio::test]
     async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
-        let ((left, relay_left), (relay_right, right)) = (duplex(4096), duplex(4096));
+        let ((client_stream, relay_to_client), (relay_to_gateway, gateway_stream)) =
+            (duplex(4096), duplex(4096));
         let establish_binding = |mut stream: DuplexStream, is_initiator| async move {
             let session = match is_initiator {
                 true => initiate_session(&mut stream, key, b"").await,
@@ -567,25 +587,27 @@ mod tests {
                 .channel_binding
         };
         let (client_binding, _, _, gateway_binding) = tokio::join!(
-            establish_binding(left, true),
-            establish_binding(relay_left, false),
-            establish_binding(relay_right, true),
-            establish_binding(right, false)
+            establish_binding(client_stream, true),
+            establish_binding(relay_to_client, false),
+            establish_binding(relay_to_gateway, true),
+            establish_binding(gateway_stream, false)
         );
         assert_ne!(client_binding, gateway_binding);
     }
 
     #[tokio::test]
     async fn wrong_key_fails_on_both_ends() {
-        let (mut left, mut right) = duplex(4096);
+        let (mut initiator_stream, mut acceptor_stream) = duplex(4096);
         let initiator_future = async {
-            let result = initiate(&mut left, &ClusterKey::generate(), b"").await;
-            drop(left);
+            let result = initiate(&mut initiator_stream, &ClusterKey::generate(), b"").await;
+            drop(initiator_stream);
             result
         };
         let acceptor_key = ClusterKey::generate();
-        let (initiator_result, acceptor_result) =
-            tokio::join!(initiator_future, accept(&mut right, &acceptor_key, b""));
+        let (initiator_result, acceptor_result) = tokio::join!(
+            initiator_future,
+            accept(&mut acceptor_stream, &acceptor_key, b"")
+        );
         assert!(matches!(initiator_result, Err(HandshakeError::WrongKey)));
         assert!(acceptor_result.is_err());
     }
@@ -593,7 +615,7 @@ mod tests {
     #[tokio::test]
     async fn bogus_proof_is_rejected_and_proofs_depend_on_role_and_transcript() {
         let key = ClusterKey::generate();
-        let (mut left, mut attacker_stream) = duplex(4096);
+        let (mut initiator_stream, mut attacker_stream) = duplex(4096);
         let attack = async {
             // Reflect the initiator's first message back to it, with a bogus proof.
             let mut first_message = [0; FIRST_MESSAGE_HEADER_BYTES];
@@ -604,7 +626,7 @@ mod tests {
             attacker_stream.write_all(&first_message).await.unwrap();
             attacker_stream.write_all(&[0; 32]).await.unwrap();
         };
-        let (result, ()) = tokio::join!(initiate(&mut left, &key, b""), attack);
+        let (result, ()) = tokio::join!(initiate(&mut initiator_stream, &key, b""), attack);
         assert!(matches!(result, Err(HandshakeError::WrongKey)));
         let secrets = HandshakeSecrets::new(&key, b"a", b"b");
         assert_ne!(
@@ -620,26 +642,27 @@ mod tests {
     #[tokio::test]
     async fn wrong_protocol_and_oversized_hello_are_rejected() {
         let key = ClusterKey::generate();
-        let (mut left, mut right) = duplex(4096);
-        left.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\nUser-Agent: none\r\n")
+        let (mut initiator_stream, mut acceptor_stream) = duplex(4096);
+        initiator_stream
+            .write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\nUser-Agent: none\r\n")
             .await
             .unwrap();
         assert!(matches!(
-            accept(&mut right, &key, b"").await,
+            accept(&mut acceptor_stream, &key, b"").await,
             Err(HandshakeError::Protocol)
         ));
         let oversized_hello = [0; HELLO_BYTES_MAX + 1];
         assert!(matches!(
-            initiate(&mut left, &key, &oversized_hello).await,
+            initiate(&mut initiator_stream, &key, &oversized_hello).await,
             Err(HandshakeError::HelloTooLong)
         ));
         let (mut first_message, _) = build_first_message(b"").unwrap();
         first_message.truncate(FIRST_MESSAGE_HEADER_BYTES - 2);
         first_message.extend_from_slice(&u16::MAX.to_le_bytes());
-        let (mut left, mut right) = duplex(4096);
-        left.write_all(&first_message).await.unwrap();
+        let (mut initiator_stream, mut acceptor_stream) = duplex(4096);
+        initiator_stream.write_all(&first_message).await.unwrap();
         assert!(matches!(
-            accept(&mut right, &key, b"").await,
+            accept(&mut acceptor_stream, &key, b"").await,
             Err(HandshakeError::Protocol)
         ));
     }

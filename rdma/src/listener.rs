@@ -173,7 +173,7 @@ impl ListenSocket {
         listen_endpoint: &Endpoint,
     ) -> io::Result<Self> {
         match listen_endpoint {
-            Endpoint::Shm(path) => Ok(Self::Shm(shm::bind(path)?, path.clone())),
+            Endpoint::Shm(path) => Ok(Self::Shm(shm::bind_socket(path)?, path.clone())),
             Endpoint::Tcp(address) => Ok(Self::Tcp(TcpListener::bind(address).await?)),
             #[cfg(feature = "verbs")]
             Endpoint::Verbs(address) => Ok(Self::Verbs(verbs::VerbsListener::bind(
@@ -279,7 +279,7 @@ async fn accept_loop(
                         .map(Some)
                 }
             });
-            let failure_reason_future = unauthenticated_peer.unless_evicted(async {
+            let authentication_future = unauthenticated_peer.unless_evicted(async {
                 match handshake_future.await {
                     Ok(Ok(Some(incoming_connection))) => {
                         drop(incoming_tx.send(incoming_connection).await);
@@ -293,9 +293,10 @@ async fn accept_loop(
                     Err(_) => Some("authentication timed out".to_owned()),
                 }
             });
-            let eviction_reason =
-                || Some("closed before it authenticated, because too many other connections are authenticating".to_owned());
-            if let Some(reason) = failure_reason_future.await.unwrap_or_else(eviction_reason)
+            let eviction_reason = || {
+                Some("closed before it authenticated, because too many other connections are authenticating".to_owned())
+            };
+            if let Some(reason) = authentication_future.await.unwrap_or_else(eviction_reason)
                 && let Some(suppressed_count) = log_limiter
                     .lock()
                     .record_occurrence(&reason, Instant::now())
@@ -314,12 +315,12 @@ async fn authenticate_and_read_request(
     domain: Domain,
     stream: UnauthenticatedStream,
 ) -> Result<IncomingConnection, ConnectError> {
-    let cluster_key = domain.local_end().config.cluster_key.clone();
+    let cluster_key = domain.local_context().config.cluster_key.clone();
     let provider = stream.provider();
     let (session, request, stream) = match stream {
         UnauthenticatedStream::Tcp(stream) => {
             let (session, request, pending_connection) =
-                tcp::authenticate_and_read_request(domain.local_end(), stream, &cluster_key)
+                tcp::authenticate_and_read_request(domain.local_context(), stream, &cluster_key)
                     .await?;
             (
                 session,
@@ -329,7 +330,7 @@ async fn authenticate_and_read_request(
         }
         UnauthenticatedStream::Shm(mut stream) => {
             let session = accept_session(&mut stream, &cluster_key, b"fabric").await?;
-            let (request, setup_fds) = shm::read_request(&stream, &session.key).await?;
+            let (request, setup_fds) = shm::receive_request(&stream, &session.key).await?;
             (
                 session,
                 request,
@@ -338,8 +339,8 @@ async fn authenticate_and_read_request(
         }
         #[cfg(feature = "verbs")]
         UnauthenticatedStream::Verbs(connect_request) => {
-            let (session, connect_request, pending_connection) = verbs::handshake(
-                domain.local_end(),
+            let (session, setup_request, pending_connection) = verbs::accept_and_authenticate(
+                domain.local_context(),
                 domain.devices()?,
                 connect_request,
                 &cluster_key,
@@ -347,7 +348,7 @@ async fn authenticate_and_read_request(
             .await?;
             (
                 session,
-                connect_request,
+                setup_request,
                 AuthenticatedStream::Verbs(pending_connection),
             )
         }
@@ -383,7 +384,7 @@ impl AuthenticatedStream {
         session_key: &ClusterKey,
     ) -> Result<(), ConnectError> {
         let build_rejection =
-            |provider| local_end.setup_message(SetupKind::Reject, provider, Vec::new());
+            |provider| local_end.build_setup_message(SetupKind::Reject, provider, Vec::new());
         match self {
             Self::Tcp(pending_connection) => {
                 pending_connection
@@ -391,7 +392,7 @@ impl AuthenticatedStream {
                     .await
             }
             Self::Shm(stream, _) => {
-                shm::write_reject(&stream, &build_rejection(Provider::Shm), session_key).await
+                shm::send_rejection(&stream, &build_rejection(Provider::Shm), session_key).await
             }
             #[cfg(feature = "verbs")]
             Self::Verbs(mut pending_connection) => {
@@ -459,7 +460,7 @@ impl IncomingConnection {
             ..
         } = self;
         let accept_future = timeout(HANDSHAKE_TIMEOUT.scaled(), async move {
-            let local_end = domain.local_end();
+            let local_end = domain.local_context();
             let connection_reservation = match domain.reserve_connection() {
                 Ok(reservation) => reservation,
                 Err(error) => {
@@ -479,7 +480,7 @@ impl IncomingConnection {
                 ),
                 #[cfg(feature = "verbs")]
                 AuthenticatedStream::Verbs(pending_connection) => Link::Verbs(
-                    verbs::accept(
+                    verbs::accept_setup_request(
                         local_end,
                         pending_connection,
                         session,
@@ -498,7 +499,7 @@ impl IncomingConnection {
     pub async fn reject(self) {
         let reject_future = self
             .stream
-            .reject(self.domain.local_end(), &self.session.key);
+            .reject(self.domain.local_context(), &self.session.key);
         let reject_with_timeout = timeout(HANDSHAKE_TIMEOUT.scaled(), reject_future);
         if let Ok(Err(error)) = reject_with_timeout.await {
             tracing::debug!(%error, "failed to tell the peer that its fabric connection was rejected");
@@ -522,7 +523,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
-    async fn connection_without_data_is_a_probe() {
+    async fn empty_connection_is_port_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         for payload in [&b""[..], b"x"] {
             let mut client = TcpStream::connect(listener.local_addr().unwrap())

@@ -33,7 +33,7 @@ impl LocalEnd {
 
     /// Builds the message that this end sends after the handshake, to request, accept or reject a
     /// connection.
-    pub(crate) fn setup_message(
+    pub(crate) fn build_setup_message(
         &self,
         kind: SetupKind,
         provider: Provider,
@@ -51,7 +51,7 @@ impl LocalEnd {
 
     /// Builds the setup message that accepts a connection request. The message also tells the peer
     /// whether the connection is encrypted.
-    pub(crate) fn accept_message(
+    pub(crate) fn build_accept_message(
         &self,
         provider: Provider,
         is_encrypted: bool,
@@ -64,16 +64,16 @@ impl LocalEnd {
         };
         Setup {
             encryption,
-            ..self.setup_message(SetupKind::Accept, provider, private_data)
+            ..self.build_setup_message(SetupKind::Accept, provider, private_data)
         }
     }
 
     /// Builds the message that rejects a peer because this end requires encryption and the peer
     /// does not support it.
-    pub(crate) fn encryption_required_message(&self, provider: Provider) -> Setup {
+    pub(crate) fn build_encryption_required_message(&self, provider: Provider) -> Setup {
         Setup {
             encryption: EncryptionOffer::Required,
-            ..self.setup_message(SetupKind::Reject, provider, Vec::new())
+            ..self.build_setup_message(SetupKind::Reject, provider, Vec::new())
         }
     }
 
@@ -88,18 +88,18 @@ impl LocalEnd {
     }
 
     /// Creates a queue pair before the peer's setup message has arrived.
-    pub(crate) fn unconnected_queue_pair(&self) -> QueuePair {
+    pub(crate) fn new_unconnected_queue_pair(&self) -> QueuePair {
         let id = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
         QueuePair::new(id, self.pool.clone(), self.config.tunables.clone())
     }
 
     /// Creates the queue pair of an established connection.
-    pub(crate) fn new_queue_pair(
+    pub(crate) fn new_connected_queue_pair(
         &self,
         peer_private_data: Vec<u8>,
         encryption_state: ConnectionEncryption,
     ) -> QueuePair {
-        let queue_pair = self.unconnected_queue_pair();
+        let queue_pair = self.new_unconnected_queue_pair();
         // Neither `set` can fail, because the queue pair is new.
         let _ = (
             queue_pair.peer_private_data.set(peer_private_data),

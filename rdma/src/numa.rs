@@ -26,7 +26,7 @@ struct NumaNode {
     /// The node's CPUs that the process may use.
     allowed_cpus: Vec<usize>,
     /// Pairs of (node id, distance from this node), one for each online NUMA node.
-    distances: Vec<(usize, u32)>,
+    distances_by_node: Vec<(usize, u32)>,
 }
 
 impl NumaTopology {
@@ -58,7 +58,7 @@ impl NumaTopology {
             let distance_values = distance_text
                 .split_whitespace()
                 .filter_map(|distance| distance.parse().ok());
-            let distances = online_node_ids
+            let distances_by_node = online_node_ids
                 .iter()
                 .copied()
                 .zip(distance_values)
@@ -66,7 +66,7 @@ impl NumaTopology {
             (!allowed_cpus.is_empty()).then_some(NumaNode {
                 id: node_id,
                 allowed_cpus,
-                distances,
+                distances_by_node,
             })
         };
         Self {
@@ -82,7 +82,7 @@ impl NumaTopology {
     /// `LOCAL_DISTANCE` if that node is unknown.
     pub(crate) fn distance_to(&self, device_node_id: Option<usize>) -> u32 {
         let distance_from = |node: &NumaNode| {
-            node.distances
+            node.distances_by_node
                 .iter()
                 .find(|(other_node_id, _)| Some(*other_node_id) == device_node_id)
                 .map(|(_, distance)| *distance)

@@ -134,15 +134,15 @@ impl RdmaPort {
     }
 }
 
-/// Returns all RDMA ports in the sysfs tree under `root`.
-pub fn list_ports(root: &Path) -> Vec<RdmaPort> {
-    let (devices_dir, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
+/// Returns all RDMA ports in the sysfs tree under `root_dir`.
+pub fn list_ports(root_dir: &Path) -> Vec<RdmaPort> {
+    let (devices_dir, mut ports) = (root_dir.join("sys/class/infiniband"), Vec::new());
     for device_name in sorted_dir_entries(&devices_dir) {
         let port_numbers = sorted_dir_entries(&devices_dir.join(&device_name).join("ports"));
         ports.extend(
             port_numbers
                 .iter()
-                .map(|port_number| RdmaPort::read(root, &device_name, port_number)),
+                .map(|port_number| RdmaPort::read(root_dir, &device_name, port_number)),
         );
     }
     ports

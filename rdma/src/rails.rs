@@ -47,11 +47,11 @@ struct Rail {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Route {
     /// Through an active RDMA port. The value is the port's NUMA distance from this process's CPUs.
-    Rail(u32),
+    ActiveRail(u32),
     /// Not through any known RDMA port.
-    Other,
+    NonRdma,
     /// Through a port that is down.
-    Down,
+    InactiveRail,
 }
 
 impl Rails {
@@ -153,9 +153,9 @@ impl Rails {
                 is_active: true,
                 numa_distance,
                 ..
-            }) => Route::Rail(*numa_distance),
-            Some(_) => Route::Down,
-            None => Route::Other,
+            }) => Route::ActiveRail(*numa_distance),
+            Some(_) => Route::InactiveRail,
+            None => Route::NonRdma,
         }
     }
 }
@@ -185,7 +185,7 @@ pub fn sort_nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     let rails = Rails::discover();
     sort_by_route(endpoints, 0, |endpoint| match endpoint.provider() {
         Provider::Verbs => rails.route_to(endpoint),
-        Provider::Shm | Provider::Tcp => Route::Other,
+        Provider::Shm | Provider::Tcp => Route::NonRdma,
     })
 }
 

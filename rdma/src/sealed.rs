@@ -13,7 +13,7 @@ use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice
 /// Returns the number of send queue entries that a chain needs once it is encrypted. A write notice
 /// is normally added to the chain's next SEND. If the chain ends with a WRITE, its notice needs an
 /// extra SEND.
-pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
+pub(crate) fn encrypted_queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
 }
@@ -34,7 +34,7 @@ pub(crate) fn encrypt_chain(
                 destination,
                 immediate,
             } => {
-                push_write_notice(
+                push_notice_message(
                     encryption_guard,
                     &mut encrypted_chain,
                     pending_notice.take(),
@@ -65,7 +65,7 @@ pub(crate) fn encrypt_chain(
                         Some(write_notice)
                     }
                     earlier_notice => {
-                        push_write_notice(encryption_guard, &mut encrypted_chain, earlier_notice);
+                        push_notice_message(encryption_guard, &mut encrypted_chain, earlier_notice);
                         None
                     }
                 };
@@ -80,11 +80,11 @@ pub(crate) fn encrypt_chain(
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
     }
-    push_write_notice(encryption_guard, &mut encrypted_chain, pending_notice);
+    push_notice_message(encryption_guard, &mut encrypted_chain, pending_notice);
     Ok(encrypted_chain)
 }
 
-fn push_write_notice(
+fn push_notice_message(
     encryption_guard: &mut EncryptGuard<'_>,
     encrypted_chain: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,

@@ -169,10 +169,13 @@ impl Fabric {
             match ListenSpec::parse(address, &get_rdma_port_addresses)? {
                 ListenSpec::Endpoint(endpoint) => {
                     let provider = endpoint.provider();
-                    if let Self::Only(fabric) = self
-                        && fabric != provider
+                    if let Self::Only(configured_provider) = self
+                        && configured_provider != provider
                     {
-                        return Err(FabricConfigError::ProviderMismatch { fabric, endpoint });
+                        return Err(FabricConfigError::ProviderMismatch {
+                            fabric: configured_provider,
+                            endpoint,
+                        });
                     }
                     provider
                         .check_available()
@@ -372,7 +375,7 @@ mod tests {
         let endpoints = Fabric::Only(Provider::Tcp)
             .expand_listen_addresses(&addresses, rdma_port_addresses)
             .unwrap();
-        let endpoints: Vec<_> = endpoints
+        let endpoints_and_required_flags: Vec<_> = endpoints
             .iter()
             .map(|listen_endpoint| {
                 (
@@ -382,7 +385,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            endpoints,
+            endpoints_and_required_flags,
             ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|endpoint| (endpoint.to_owned(), true))
         );
         let error = Fabric::Auto

@@ -4,7 +4,7 @@
 mod listing;
 mod object;
 
-pub use listing::{ListQuery, ListedVersion, Listing};
+pub use listing::{ListQuery, ListedVersion, ListingPage};
 pub use object::ObjectHead;
 
 use bytes::Bytes;
@@ -50,14 +50,14 @@ pub enum RemoteError {
     #[error("{0}")]
     Configuration(String),
     #[error("failed to encrypt or decrypt the remote's secret key: {0}")]
-    Key(#[from] KeyError),
+    SecretKey(#[from] KeyError),
     /// The connection failed or timed out. The request may have taken effect.
     #[error("the remote is unreachable: {0}")]
     Unreachable(String),
     /// The remote returned an error status. `code` is the S3 error code. It is empty if the
     /// response has no body, as for HEAD.
     #[error("the remote responded with {status} {code}: {message}")]
-    Status {
+    ErrorResponse {
         status: u16,
         code: String,
         message: String,
@@ -70,8 +70,8 @@ impl RemoteError {
     /// Whether the same request may succeed later without an operator's help.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable(_) | Self::Key(KeyError::Unavailable(_)) => true,
-            Self::Status { status, .. } => matches!(status, 408 | 429 | 500 | 502..),
+            Self::Unreachable(_) | Self::SecretKey(KeyError::Unavailable(_)) => true,
+            Self::ErrorResponse { status, .. } => matches!(status, 408 | 429 | 500 | 502..),
             _ => false,
         }
     }
@@ -79,7 +79,7 @@ impl RemoteError {
     /// Returns the HTTP status, if the remote responded with an error.
     pub fn status(&self) -> Option<u16> {
         match self {
-            Self::Status { status, .. } => Some(*status),
+            Self::ErrorResponse { status, .. } => Some(*status),
             _ => None,
         }
     }
@@ -248,10 +248,13 @@ impl Request<'_> {
         let response_timeout =
             IDLE_TIMEOUT + Duration::from_secs(self.body_bytes / UPLOAD_BYTES_PER_SECOND_MIN);
         let client = self.client;
-        let response = timeout(response_timeout, client.http_client.send(self.sign()?))
-            .await
-            .map_err(|_| timeout_error())?
-            .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
+        let response = timeout(
+            response_timeout,
+            client.http_client.send(self.into_signed_request()?),
+        )
+        .await
+        .map_err(|_| timeout_error())?
+        .map_err(|error| RemoteError::Unreachable(error.to_string()))?;
         let (head, body) = response.into_parts();
         Ok(Response {
             status: head.status.as_u16(),
@@ -260,7 +263,7 @@ impl Request<'_> {
         })
     }
 
-    fn sign(mut self) -> Result<hyper::Request<RequestBody>, RemoteError> {
+    fn into_signed_request(mut self) -> Result<hyper::Request<RequestBody>, RemoteError> {
         let timestamp = time::OffsetDateTime::now_utc()
             .format(format_description!(
                 "[year][month][day]T[hour][minute][second]Z"
@@ -282,7 +285,7 @@ impl Request<'_> {
             .zip(&normalized_values)
             .map(|((name, _), value)| (name.as_str(), value.as_str()))
             .collect();
-        let query = sigv4::canonical_query(
+        let query_string = sigv4::canonical_query(
             self.query
                 .iter()
                 .map(|(name, value)| (name.as_str(), value.as_str())),
@@ -296,14 +299,17 @@ impl Request<'_> {
         let canonical_request = CanonicalRequest {
             method: self.method.as_str(),
             path: &self.path,
-            query: &query,
+            query: &query_string,
             headers: &signed_headers,
             payload_hash: &self.payload_hash,
         };
-        let separator = if query.is_empty() { "" } else { "?" };
+        let query_separator = if query_string.is_empty() { "" } else { "?" };
         let mut builder = hyper::Request::builder()
             .method(&self.method)
-            .uri(format!("{}{}{separator}{query}", self.origin, self.path))
+            .uri(format!(
+                "{}{}{query_separator}{query_string}",
+                self.origin, self.path
+            ))
             .header(
                 "authorization",
                 signer.authorization_header(&canonical_request, &timestamp),
@@ -347,7 +353,7 @@ impl Response {
     }
 
     /// Reads the whole body as UTF-8 text, up to `TEXT_BODY_BYTES_MAX` bytes.
-    pub async fn text(mut self) -> Result<String, RemoteError> {
+    pub async fn read_text(mut self) -> Result<String, RemoteError> {
         let mut bytes = Vec::new();
         while let Some(chunk) = self.next_chunk().await? {
             bytes.extend_from_slice(&chunk);
@@ -362,7 +368,7 @@ impl Response {
     /// Reads the body and parses it as an S3 XML error.
     pub async fn into_error(self) -> RemoteError {
         let status = self.status;
-        let xml = self.text().await.unwrap_or_default();
+        let xml = self.read_text().await.unwrap_or_default();
         let [code, message] = ["Code", "Message"].map(|element_name| {
             let text = element_text(&xml, element_name).unwrap_or_default();
             text.chars()
@@ -370,7 +376,7 @@ impl Response {
                 .take(ERROR_CHARS_MAX)
                 .collect()
         });
-        RemoteError::Status {
+        RemoteError::ErrorResponse {
             status,
             code,
             message,
@@ -396,9 +402,10 @@ mod tests {
 
     #[test]
     fn endpoint_url_allows_only_scheme_host_and_port() {
-        let parse = |url| Endpoint::new(url, "us-east-1", "key").map(|endpoint| endpoint.url);
+        let parse_endpoint_url =
+            |url| Endpoint::new(url, "us-east-1", "key").map(|endpoint| endpoint.url);
         assert_eq!(
-            parse("https://s3.example:9000/").unwrap(),
+            parse_endpoint_url("https://s3.example:9000/").unwrap(),
             "https://s3.example:9000"
         );
         for url in [
@@ -408,7 +415,7 @@ mod tests {
             "http://s3.example/bucket",
             "http://s3.example?a",
         ] {
-            assert!(parse(url).is_err(), "{url}");
+            assert!(parse_endpoint_url(url).is_err(), "{url}");
         }
     }
 }

@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::{
-    IMPORT_DOCUMENT, ImportState, ImportedKey, TOMBSTONES_DOCUMENT,
+    IMPORT_DOCUMENT, ImportState, KeyImportState, TOMBSTONES_DOCUMENT,
 };
 use tenfour_metadata_client::api::{Bucket, Config, IndexQuery, IndexResponse, ObjectView};
 use tenfour_metadata_client::{Metadata, MetadataError};
@@ -98,7 +98,7 @@ impl ImportSettings {
     }
 
     /// Returns `REMOTE/BUCKET`.
-    pub fn source(&self) -> String {
+    pub fn source_label(&self) -> String {
         format!("{}/{}", self.remote, self.bucket)
     }
 }
@@ -127,7 +127,7 @@ impl From<ImportError> for AccessError {
     /// deleted. The source's error text is omitted, since it is meant only for operators.
     fn from(error: ImportError) -> Self {
         Self::ImportSourceUnavailable(match error {
-            ImportError::Source(RemoteError::Status { status, .. }) => {
+            ImportError::Source(RemoteError::ErrorResponse { status, .. }) => {
                 format!("the import source responded with status {status}")
             }
             ImportError::Source(_) => "the source is unavailable".to_owned(),
@@ -149,7 +149,7 @@ struct CopyId {
 
 /// State shared by all imports on one gateway.
 pub struct SharedImportState {
-    clients: RemoteClientCache,
+    remote_clients: RemoteClientCache,
     /// The versions being copied. Each channel closes when its copy ends.
     copies_in_progress: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
     on_demand_pull_permits: Arc<Semaphore>,
@@ -159,7 +159,7 @@ pub struct SharedImportState {
 impl Default for SharedImportState {
     fn default() -> Self {
         Self {
-            clients: RemoteClientCache::default(),
+            remote_clients: RemoteClientCache::default(),
             copies_in_progress: Mutex::default(),
             on_demand_pull_permits: Arc::new(Semaphore::new(ON_DEMAND_PULLS_MAX)),
             early_pull_permits: Arc::new(Semaphore::new(EARLY_PULLS_MAX)),
@@ -172,7 +172,7 @@ impl Default for SharedImportState {
 pub struct Import {
     pub backend: Arc<dyn Backend>,
     pub metadata: Metadata,
-    pub shared: Arc<SharedImportState>,
+    pub shared_state: Arc<SharedImportState>,
     pub bucket: Bucket,
     pub settings: Arc<ImportSettings>,
     /// True if this instance belongs to the background job, and false if it serves a client's
@@ -196,19 +196,19 @@ impl Authorize for Import {
 
 /// Authorizes the cleanup of an import's multipart uploads. It always succeeds, because cleanup
 /// continues after the import has ended.
-struct CleanupAccess<'a>(&'a Bucket);
+struct CleanupAuthorizer<'a>(&'a Bucket);
 
-impl Authorize for CleanupAccess<'_> {
+impl Authorize for CleanupAuthorizer<'_> {
     fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
         Ok(self.0.clone())
     }
 }
 
 impl Import {
-    async fn client(&self) -> Result<Arc<RemoteClient>, RemoteError> {
-        self.shared
-            .clients
-            .get(
+    async fn source_client(&self) -> Result<Arc<RemoteClient>, RemoteError> {
+        self.shared_state
+            .remote_clients
+            .get_or_create(
                 &self.backend.keys(),
                 &self.backend.config(),
                 &self.settings.remote,
@@ -216,7 +216,7 @@ impl Import {
             .await
     }
 
-    async fn query_key_state(&self, key: &ObjectKey) -> Result<ImportedKey, ImportError> {
+    async fn query_key_state(&self, key: &ObjectKey) -> Result<KeyImportState, ImportError> {
         let state = self
             .query_import_state(std::slice::from_ref(key), &[])
             .await?;
@@ -234,42 +234,42 @@ impl Import {
         keys: &[ObjectKey],
         prefixes: &[String],
     ) -> Result<ImportState, ImportError> {
-        let (groups, bucket_id) = (self.metadata.index_groups(), self.bucket.id);
+        let (group_ids, bucket) = (self.metadata.index_groups(), self.bucket.id);
         let mut key_positions_by_group: BTreeMap<MetaGroupId, Vec<usize>> = BTreeMap::new();
         for (key_position, key) in keys.iter().enumerate() {
             key_positions_by_group
-                .entry(self.metadata.group_of(bucket_id, key))
+                .entry(self.metadata.group_of(bucket, key))
                 .or_default()
                 .push(key_position);
         }
         // Each entry is (group, query, positions of the query's keys in `keys`, position of its
         // first prefix in `prefixes`).
         let mut queries = Vec::new();
-        for (group, group_key_positions) in &key_positions_by_group {
-            for group_key_positions in group_key_positions.chunks(LIST_KEYS_MAX) {
-                let keys = group_key_positions
+        for (group_id, group_key_positions) in &key_positions_by_group {
+            for batch_key_positions in group_key_positions.chunks(LIST_KEYS_MAX) {
+                let batch_keys = batch_key_positions
                     .iter()
                     .map(|key_position| keys[*key_position].clone())
                     .collect();
                 queries.push((
-                    *group,
+                    *group_id,
                     IndexQuery::ImportState {
-                        bucket: bucket_id,
-                        keys,
+                        bucket,
+                        keys: batch_keys,
                         prefixes: Vec::new(),
                     },
-                    group_key_positions.to_vec(),
+                    batch_key_positions.to_vec(),
                     0,
                 ));
             }
         }
         for (batch_index, prefix_batch) in prefixes.chunks(LIST_KEYS_MAX).enumerate() {
             let query = IndexQuery::ImportState {
-                bucket: bucket_id,
+                bucket,
                 keys: Vec::new(),
                 prefixes: prefix_batch.to_vec(),
             };
-            queries.extend(groups.iter().map(|group| {
+            queries.extend(group_ids.iter().map(|group| {
                 (
                     *group,
                     query.clone(),
@@ -284,16 +284,16 @@ impl Import {
                 self.query_metadata_group(GroupSelector::Id(*group), query.clone())
             })
             .collect();
-        let response_futures = futures::future::try_join_all(response_futures).await?;
-        if self.metadata.index_groups() != groups {
+        let responses = futures::future::try_join_all(response_futures).await?;
+        if self.metadata.index_groups() != group_ids {
             return Err(MetadataError::GroupSplit.into());
         }
         let mut state = ImportState {
-            keys: vec![ImportedKey::default(); keys.len()],
+            keys: vec![KeyImportState::default(); keys.len()],
             has_deletions: vec![false; prefixes.len()],
         };
         for ((_, _, key_positions, first_prefix_position), response) in
-            queries.into_iter().zip(response_futures)
+            queries.into_iter().zip(responses)
         {
             let IndexResponse::ImportState(group_state) = response else {
                 return Err(OpError::unexpected_response("ImportState").into());
@@ -324,7 +324,7 @@ impl Import {
             key: key.clone(),
             version: Some(version),
             range: None,
-            part: None,
+            part_position: None,
         };
         match self
             .query_metadata_group(GroupSelector::ForKey(key), query)
@@ -339,11 +339,11 @@ impl Import {
     /// then be gone.
     async fn query_metadata_group(
         &self,
-        group: GroupSelector<'_>,
+        group_selector: GroupSelector<'_>,
         query: IndexQuery,
     ) -> Result<IndexResponse, OpError> {
         self.backend
-            .query(self, group, &|_: &AuthorizedBucket| query.clone())
+            .query(self, group_selector, &|_: &AuthorizedBucket| query.clone())
             .await
     }
 }

@@ -82,7 +82,7 @@ impl Remote {
             .identities
             .documents
             .range(DOCUMENT_PREFIX.to_owned()..)
-            .take_while(|(name, _)| name.starts_with(DOCUMENT_PREFIX))
+            .take_while(|(document_name, _)| document_name.starts_with(DOCUMENT_PREFIX))
             .filter_map(|(_, text)| serde_json::from_str(text).ok())
             .collect()
     }
@@ -97,13 +97,11 @@ impl Remote {
                     .documents
                     .get(document_name)
                     .and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
-                if setting_json
-                    .is_some_and(|setting_json| setting_json["remote"] == self.name.as_str())
-                {
+                if setting_json.is_some_and(|json| json["remote"] == self.name.as_str()) {
                     bucket_names.extend(
                         config
                             .bucket_by_id(*bucket_id)
-                            .map(|bucket_id| bucket_id.name.clone()),
+                            .map(|bucket| bucket.name.clone()),
                     );
                 }
             }
@@ -126,7 +124,7 @@ impl Remote {
     }
 
     /// Decrypts the secret key, and returns a new client.
-    pub async fn connect(
+    pub async fn create_client(
         &self,
         key_manager: &KeyManager,
         config: &Config,
@@ -150,28 +148,28 @@ pub struct RemoteClientCache(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>
 impl RemoteClientCache {
     /// Returns the client of a remote. The cached client is replaced when the remote's document
     /// changes.
-    pub async fn get(
+    pub async fn get_or_create(
         &self,
         key_manager: &KeyManager,
         config: &Config,
-        name: &str,
+        remote_name: &str,
     ) -> Result<Arc<RemoteClient>, RemoteError> {
         let no_such_remote_error = || {
             RemoteError::Configuration(format!(
-                "there is no remote named {name:?}; see `tenfour remote list`"
+                "there is no remote named {remote_name:?}; see `tenfour remote list`"
             ))
         };
-        let document = find_document(config, name).ok_or_else(no_such_remote_error)?;
-        if let Some((cached_document, client)) = self.0.lock().get(name)
+        let document = find_document(config, remote_name).ok_or_else(no_such_remote_error)?;
+        if let Some((cached_document, client)) = self.0.lock().get(remote_name)
             && cached_document == document
         {
             return Ok(client.clone());
         }
-        let remote = Remote::find(config, name).ok_or_else(no_such_remote_error)?;
-        let client = Arc::new(remote.connect(key_manager, config).await?);
-        let mut clients = self.0.lock();
-        clients.retain(|name, _| find_document(config, name).is_some());
-        clients.insert(name.to_owned(), (document.clone(), client.clone()));
+        let remote = Remote::find(config, remote_name).ok_or_else(no_such_remote_error)?;
+        let client = Arc::new(remote.create_client(key_manager, config).await?);
+        let mut clients_by_remote_name = self.0.lock();
+        clients_by_remote_name.retain(|name, _| find_document(config, name).is_some());
+        clients_by_remote_name.insert(remote_name.to_owned(), (document.clone(), client.clone()));
         Ok(client)
     }
 }
@@ -230,15 +228,21 @@ mod tests {
 
     #[tokio::test]
     async fn secret_key_is_encrypted_and_bound_to_the_address() {
-        let (key_manager, config) = (KeyManager::new(&DataKey::random()), Config::default());
+        let (key_manager, config) = (
+            KeyManager::with_in_memory_keyring(&DataKey::random()),
+            Config::default(),
+        );
         let endpoint = Endpoint::new("http://127.0.0.1:1", "us-east-1", "key").unwrap();
         let mut remote = Remote::new("old", endpoint, "top-secret", &key_manager, &config)
             .await
             .unwrap();
         assert!(!remote.encrypted_secret_key.starts_with(b"top"));
-        assert!(remote.connect(&key_manager, &config).await.is_ok());
+        assert!(remote.create_client(&key_manager, &config).await.is_ok());
         remote.endpoint.url = "http://127.0.0.1:2".to_owned();
-        let result = remote.connect(&key_manager, &config).await;
-        assert!(matches!(result, Err(RemoteError::Key(KeyError::Damaged))));
+        let result = remote.create_client(&key_manager, &config).await;
+        assert!(matches!(
+            result,
+            Err(RemoteError::SecretKey(KeyError::Damaged))
+        ));
     }
 }

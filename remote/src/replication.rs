@@ -19,7 +19,7 @@ mod transfer;
 mod upload;
 
 pub use destination::DestinationChecker;
-pub use source::Host;
+pub use source::ReplicationHost;
 
 use lane::QueueWorker;
 use source::SharedReplicationState;
@@ -56,20 +56,20 @@ impl Drop for AbortOnDrop {
 }
 
 /// Starts replicating, in cooperation with the cluster's other gateways.
-pub fn start(host: Arc<dyn Host>) -> AbortOnDrop {
-    let shared = Arc::new(SharedReplicationState::new(host));
+pub fn start(host: Arc<dyn ReplicationHost>) -> AbortOnDrop {
+    let shared_state = Arc::new(SharedReplicationState::new(host));
     AbortOnDrop(tokio::spawn(async move {
         tokio::join!(
-            run_queue_workers(&shared),
-            run_queue_cleanup(shared.host.metadata())
+            run_queue_workers(&shared_state),
+            run_queue_cleanup(shared_state.host.metadata())
         );
     }))
 }
 
-async fn run_queue_workers(shared: &Arc<SharedReplicationState>) {
-    let metadata = shared.host.metadata();
+async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
+    let metadata = shared_state.host.metadata();
     let mut workers = HashMap::<(MetaGroupId, BucketId), AbortOnDrop>::new();
-    let (mut groups, mut assignment_expiry) = (Vec::new(), Instant::now());
+    let (mut assigned_group_ids, mut assignment_expiry) = (Vec::new(), Instant::now());
     loop {
         sleep(POLL_INTERVAL.scaled()).await;
         let config = metadata.config();
@@ -78,27 +78,29 @@ async fn run_queue_workers(shared: &Arc<SharedReplicationState>) {
             continue;
         }
         if Instant::now() >= assignment_expiry
-            && let Ok(assigned_groups) = shared.host.assigned_groups().await
+            && let Ok(new_group_ids) = shared_state.host.assigned_groups().await
         {
-            (groups, assignment_expiry) =
-                (assigned_groups, Instant::now() + ASSIGNMENT_TTL.scaled());
+            (assigned_group_ids, assignment_expiry) =
+                (new_group_ids, Instant::now() + ASSIGNMENT_TTL.scaled());
         }
-        workers.retain(|(group, _), worker| groups.contains(group) && !worker.0.is_finished());
-        let backlog_queries = groups
+        workers.retain(|(group, _), worker| {
+            assigned_group_ids.contains(group) && !worker.0.is_finished()
+        });
+        let backlog_queries = assigned_group_ids
             .iter()
             .map(|group| buckets_with_work(metadata, &config, *group));
-        for (&group, result) in groups
+        for (&group_id, result) in assigned_group_ids
             .iter()
             .zip(futures::future::join_all(backlog_queries).await)
         {
             let bucket_backlogs = result.unwrap_or_else(|error| {
-                tracing::debug!(%error, %group, "failed to read the replication queues");
+                tracing::debug!(%error, group = %group_id, "failed to read the replication queues");
                 Vec::new()
             });
             for (bucket_id, backlog) in bucket_backlogs {
-                workers.entry((group, bucket_id)).or_insert_with(|| {
+                workers.entry((group_id, bucket_id)).or_insert_with(|| {
                     AbortOnDrop(tokio::spawn(
-                        QueueWorker::new(shared.clone(), group, bucket_id, backlog).run(),
+                        QueueWorker::new(shared_state.clone(), group_id, bucket_id, backlog).run(),
                     ))
                 });
             }
@@ -111,17 +113,18 @@ async fn run_queue_workers(shared: &Arc<SharedReplicationState>) {
 async fn buckets_with_work(
     metadata: &Metadata,
     config: &Config,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
 ) -> Result<Vec<(BucketId, ReplicationBacklog)>, MetadataError> {
-    let backlog_views = metadata.replication_backlogs(group).await?.into_iter();
+    let backlog_views = metadata.replication_backlogs(group_id).await?.into_iter();
     let mut backlogs: HashMap<_, _> = backlog_views
         .map(|view| (view.bucket, view.backlog))
         .collect();
     let backlog_with_work = |bucket_id: &BucketId| {
-        let replication = ReplicationConfig::from_settings(&config.bucket_settings(*bucket_id))?;
+        let replication_config =
+            ReplicationConfig::from_settings(&config.bucket_settings(*bucket_id))?;
         let backlog = backlogs.remove(bucket_id).unwrap_or_default();
-        let has_work =
-            backlog.pending.version_count > 0 || !backlog.has_finished_scan(replication.scan_id());
+        let has_work = backlog.pending.version_count > 0
+            || !backlog.has_finished_scan(replication_config.scan_id());
         has_work.then_some((*bucket_id, backlog))
     };
     Ok(config
@@ -148,9 +151,9 @@ async fn run_queue_cleanup(metadata: &Metadata) {
             continue;
         }
         next_cleanup_at = Instant::now() + CLEANUP_INTERVAL.scaled();
-        for group in metadata.index_groups() {
-            if let Err(error) = discard_orphaned_queues(metadata, group).await {
-                tracing::debug!(%error, %group, "failed to discard the replication queues of buckets that are no longer replicated");
+        for group_id in metadata.index_groups() {
+            if let Err(error) = discard_orphaned_queues(metadata, group_id).await {
+                tracing::debug!(%error, group = %group_id, "failed to discard the replication queues of buckets that are no longer replicated");
             }
         }
     }
@@ -158,10 +161,10 @@ async fn run_queue_cleanup(metadata: &Metadata) {
 
 async fn discard_orphaned_queues(
     metadata: &Metadata,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
 ) -> Result<(), MetadataError> {
     loop {
-        let backlog_views = metadata.replication_backlogs(group).await?;
+        let backlog_views = metadata.replication_backlogs(group_id).await?;
         if backlog_views.is_empty() {
             return Ok(());
         }
@@ -169,14 +172,18 @@ async fn discard_orphaned_queues(
         let config = metadata.refresh_config().await?;
         let replicated_buckets = config.buckets_with_document(DOCUMENT_NAME);
         let mut queued_bucket_ids = backlog_views.iter().map(|view| view.bucket);
-        let Some(bucket) =
-            queued_bucket_ids.find(|bucket| !replicated_buckets.contains_key(bucket))
+        let Some(orphaned_bucket_id) =
+            queued_bucket_ids.find(|bucket_id| !replicated_buckets.contains_key(bucket_id))
         else {
             return Ok(());
         };
-        let discard =
-            metadata.change_replication_queue(group, config.version, bucket, QueueChange::Discard);
-        if discard.await?.is_err() {
+        let discard_future = metadata.change_replication_queue(
+            group_id,
+            config.version,
+            orphaned_bucket_id,
+            QueueChange::Discard,
+        );
+        if discard_future.await?.is_err() {
             sleep(POLL_INTERVAL.scaled()).await;
         }
     }

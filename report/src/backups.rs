@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::{BackupCatalog, ClusterQuery, ClusterResponse}
 
 /// Returns the cluster's metadata backups, or an empty list if the query fails. The query is
 /// expected to fail during an upgrade from a release that did not support backups.
-pub async fn fetch_or_default(metadata: &Metadata) -> BackupCatalog {
+pub async fn fetch_catalog_or_empty(metadata: &Metadata) -> BackupCatalog {
     match metadata.cluster_query(ClusterQuery::Backups).await {
         Ok(ClusterResponse::Backups(backups)) => backups,
         _ => BackupCatalog::default(),

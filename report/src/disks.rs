@@ -96,12 +96,14 @@ pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
             .get(node_id)
             .map(Vec::as_slice)
             .unwrap_or_default();
-        let is_node_not_out = status
+        let is_node_in_cluster = status
             .map
             .nodes
             .get(node_id)
-            .is_some_and(|node_id| node_id.state != NodeState::Out);
-        let unhealthy_disks = disks.iter().filter(|disk| is_node_not_out && !disk.healthy);
+            .is_some_and(|node| node.state != NodeState::Out);
+        let unhealthy_disks = disks
+            .iter()
+            .filter(|disk| is_node_in_cluster && !disk.healthy);
         unhealthy_disks
             .map(|disk| describe_offline_disk(*node_id, disk.disk, offline_reports))
             .collect::<Vec<_>>()
@@ -172,18 +174,18 @@ mod tests {
                 state: DiskState::Poisoned,
             },
         );
-        let disk_status = |id, healthy| DiskStatus {
-            disk: DiskId(id),
+        let disk_status = |disk_number, healthy| DiskStatus {
+            disk: DiskId(disk_number),
             healthy,
             shards: 0,
             used_bytes: 0,
             capacity_bytes: 1,
             flushes: 0,
         };
-        let offline_report = |id, is_opening, reason: &str| {
+        let offline_report = |disk_number, is_opening, reason: &str| {
             vec![OfflineDisk {
-                disk: DiskId(id),
-                dir: format!("/mnt/{id}"),
+                disk: DiskId(disk_number),
+                dir: format!("/mnt/{disk_number}"),
                 is_opening,
                 reason: reason.to_owned(),
             }]

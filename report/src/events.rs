@@ -25,8 +25,8 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklo
         let IndexResponse::Events(page) = response.response else {
             continue;
         };
-        for (target, backlog) in page.backlogs {
-            let total = totals_by_target.entry(target).or_default();
+        for (target_name, backlog) in page.backlogs {
+            let total = totals_by_target.entry(target_name).or_default();
             total.pending_count += backlog.pending_count;
             total.dropped_count += backlog.dropped_count;
             if total.error.is_empty() {
@@ -49,7 +49,7 @@ pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
     targets_to_report
         .map(
             |(
-                target,
+                target_name,
                 EventBacklog {
                     pending_count,
                     dropped_count,
@@ -63,7 +63,7 @@ pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
                     format!("; delivery is failing: {error}")
                 };
                 format!(
-                    "events for {target:?}: {pending_count} pending, {dropped_count} dropped{failure_suffix}"
+                    "events for {target_name:?}: {pending_count} pending, {dropped_count} dropped{failure_suffix}"
                 )
             },
         )
@@ -71,7 +71,7 @@ pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
 }
 
 pub fn as_json(backlogs: &BTreeMap<String, EventBacklog>) -> Value {
-    let backlog_to_json_entry = |(target, backlog): (&String, &EventBacklog)| {
+    let backlog_to_json_entry = |(target_name, backlog): (&String, &EventBacklog)| {
         let EventBacklog {
             pending_count,
             dropped_count,
@@ -79,7 +79,7 @@ pub fn as_json(backlogs: &BTreeMap<String, EventBacklog>) -> Value {
             ..
         } = backlog;
         (
-            target.clone(),
+            target_name.clone(),
             json!({ "waiting": pending_count, "dropped": dropped_count, "error": error }),
         )
     };

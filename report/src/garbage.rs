@@ -67,29 +67,29 @@ fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
     let silent_leases = gateway_leases(status).filter(GatewayLease::is_silent);
     (
         status.backup_lease().is_some(),
-        silent_leases.map(|lease| lease.name).collect(),
+        silent_leases.map(|lease| lease.gateway_name).collect(),
     )
 }
 
 /// Formats a line of `tenfour status` for each reason why deleted data is not freed yet.
 pub fn describe_reclamation_blockers(status: &ClusterStatus) -> Vec<String> {
-    let (waits_for_backup, unresponsive_gateways) = reclamation_blockers(status);
+    let (waits_for_backup, silent_gateway_names) = reclamation_blockers(status);
     let backup_line = waits_for_backup.then(|| {
         "  the space of objects deleted or overwritten since the last metadata backup is freed \
          after the next backup (`tenfour admin backup-metadata` takes one now)"
             .to_owned()
     });
-    let gateway_lines = unresponsive_gateways.iter().map(|name| {
+    let gateway_lines = silent_gateway_names.iter().map(|name| {
         format!("  space reclamation is blocked by the gateway {name:?}, which is not responding")
     });
     gateway_lines.chain(backup_line).collect()
 }
 
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
-    let (total, (waits_for_backup, unresponsive_gateways)) =
+    let (total, (waits_for_backup, silent_gateway_names)) =
         (total_progress(status), reclamation_blockers(status));
     json!({
-        "waits_for_backup": waits_for_backup, "waits_for_gateways": unresponsive_gateways,
+        "waits_for_backup": waits_for_backup, "waits_for_gateways": silent_gateway_names,
         "rounds": total.rounds, "copies_buried": total.copies_tombstoned, "bytes_buried": total.bytes_tombstoned, "copies_open": total.copies_undecided,
         "copies_unknown": total.copies_unknown, "targets_barred": total.disks_suspended, "bytes_dead": total.bytes_dead, "bytes_moved": total.bytes_moved,
     })

@@ -14,7 +14,7 @@ const SILENCE_THRESHOLD: Duration = Duration::from_secs(45);
 /// collected.
 pub struct GatewayLease<'a> {
     pub id: LeaseId,
-    pub name: &'a str,
+    pub gateway_name: &'a str,
     /// Time since the gateway's last heartbeat, if known.
     pub heartbeat_age: Option<Duration>,
 }
@@ -28,7 +28,7 @@ impl GatewayLease<'_> {
 }
 
 pub fn gateway_leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
-    status.gateway_leases().map(|(id, name)| {
+    status.gateway_leases().map(|(id, gateway_name)| {
         let heartbeat_age = status
             .holder_silence_ms
             .get(&id)
@@ -36,7 +36,7 @@ pub fn gateway_leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLea
             .map(Duration::from_millis);
         GatewayLease {
             id,
-            name,
+            gateway_name,
             heartbeat_age,
         }
     })
@@ -49,7 +49,7 @@ pub fn describe_silent_gateways(status: &ClusterStatus) -> Vec<String> {
         format!(
             "gateway {0:?} has not responded for {1}: the space of deleted objects is not freed \
              until it returns, or until you run `tenfour admin gateway forget {0:?}`",
-            lease.name,
+            lease.gateway_name,
             format_elapsed(lease.heartbeat_age.unwrap_or_default().as_secs())
         )
     })

@@ -41,7 +41,7 @@ fn disks_with_shards(map: &ClusterMap, node_id: NodeId) -> impl Iterator<Item = 
 ///
 /// If `requires_disk_report` is set, a node that has not reported its disks is also silent. Do not
 /// set it at the cluster's lowest feature level, where nodes never report their disks.
-pub fn silent_nodes(
+pub fn find_silent_nodes(
     status: &ClusterStatus,
     max_heartbeat_age: Duration,
     requires_disk_report: bool,
@@ -70,7 +70,7 @@ pub fn silent_nodes(
 /// Whether some placement group has too few disks in service to read its stripes. `widest_shape` is
 /// the widest shape of any stored stripe.
 pub fn has_unreadable_placement_group(map: &ClusterMap, widest_shape: Shape) -> bool {
-    !map.groups.is_empty() && map.tolerance(widest_shape).is_none()
+    !map.groups.is_empty() && map.current_tolerance(widest_shape).is_none()
 }
 
 /// Returns how many node failures a stripe of this shape will tolerate in the worst placement
@@ -104,7 +104,7 @@ pub fn node_state_label(map: &ClusterMap, node_id: NodeId) -> &'static str {
     match map.nodes.get(&node_id).map(|node| node.state) {
         Some(NodeState::Up) if are_all_disks_in_state(DiskState::Held) => "waiting",
         Some(NodeState::Up) if are_all_disks_in_state(DiskState::Draining) => {
-            let disk_ids: Vec<_> = node_disks().map(|(node_id, _)| *node_id).collect();
+            let disk_ids: Vec<_> = node_disks().map(|(disk_id, _)| *disk_id).collect();
             if map.count_slots_referencing(&disk_ids) == 0 {
                 "empty"
             } else {
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn node_without_recent_heartbeat_or_disk_report_is_silent() {
         let mut map = ClusterMap::default();
-        for (id, state) in (1..=6).zip(
+        for (id, node_state) in (1..=6).zip(
             [NodeState::Up; 4]
                 .into_iter()
                 .chain([NodeState::Down, NodeState::Up]),
@@ -138,10 +138,10 @@ mod tests {
                 Node {
                     endpoints: Vec::new(),
                     rack: "r".to_owned(),
-                    state,
+                    state: node_state,
                 },
             );
-            let state = if id == 6 {
+            let disk_state = if id == 6 {
                 DiskState::Held
             } else {
                 DiskState::Up
@@ -151,7 +151,7 @@ mod tests {
                 Disk {
                     node: NodeId(id),
                     weight: 1,
-                    state,
+                    state: disk_state,
                 },
             );
         }
@@ -174,12 +174,15 @@ mod tests {
             ..ClusterStatus::default()
         };
         let silent_node_ids = |max_age_ms, requires_disk_report| {
-            let nodes = silent_nodes(
+            let nodes = find_silent_nodes(
                 &status,
                 Duration::from_millis(max_age_ms),
                 requires_disk_report,
             );
-            nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
+            nodes
+                .into_iter()
+                .map(|node_id| node_id.0)
+                .collect::<Vec<_>>()
         };
         assert_eq!(silent_node_ids(500, true), [2, 3, 4]);
         assert_eq!(silent_node_ids(500, false), [2, 4]);
@@ -198,13 +201,13 @@ mod tests {
                 state: NodeState::Up,
             },
         );
-        let states = [
+        let disk_states = [
             DiskState::Up,
             DiskState::Up,
             DiskState::Poisoned,
             DiskState::Up,
         ];
-        for (id, state) in (1..).zip(states) {
+        for (id, state) in (1..).zip(disk_states) {
             map.disks.insert(
                 DiskId(id),
                 Disk {
@@ -235,7 +238,7 @@ mod tests {
                 && !effective_map(&status).accepts_substitute_shards(DiskId(4))
         );
         assert!(
-            silent_nodes(&status, Duration::from_secs(1), true).is_empty(),
+            find_silent_nodes(&status, Duration::from_secs(1), true).is_empty(),
             "a node that has reported its disks should not count as silent"
         );
     }

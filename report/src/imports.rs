@@ -18,16 +18,16 @@ const INTERRUPTED_AFTER_MS: u64 = 90_000;
 pub struct ImportStatus {
     pub bucket: BucketName,
     /// The source bucket, formatted as `REMOTE/BUCKET`.
-    pub source: String,
+    pub source_bucket: String,
     pub progress: ImportProgress,
 }
 
 /// Returns the status of each import, sorted by bucket. The imports are taken from the client's
 /// cached configuration. If an import's progress cannot be read, its `progress.error` says why.
-pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
+pub async fn fetch_statuses(metadata: &Metadata) -> Vec<ImportStatus> {
     let config = &metadata.config();
-    let bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
-    let buckets: Vec<_> = bucket_ids
+    let importing_bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
+    let buckets: Vec<_> = importing_bucket_ids
         .keys()
         .filter_map(|id| config.bucket_by_id(*id))
         .cloned()
@@ -65,7 +65,7 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
         };
         ImportStatus {
             bucket: bucket.name,
-            source: source_bucket,
+            source_bucket,
             progress,
         }
     });
@@ -77,7 +77,7 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
 impl ImportStatus {
     /// Returns `copying`, `interrupted`, `copied` or `incomplete`. An import is `incomplete` if it
     /// has finished, but some keys failed or some versions vanished from the source.
-    pub fn state(&self) -> &'static str {
+    pub fn state_label(&self) -> &'static str {
         match self.progress.copy_scan.is_done {
             true if self.progress.failed_key_count > 0 || self.vanished_version_count() > 0 => {
                 "incomplete"
@@ -92,12 +92,14 @@ impl ImportStatus {
     /// Returns 0 until the copy has finished.
     pub fn vanished_version_count(&self) -> u64 {
         let ImportProgress {
-            counted,
-            copy_scan: copied,
+            count_scan,
+            copy_scan,
             ..
         } = &self.progress;
-        if copied.is_done {
-            counted.version_count.saturating_sub(copied.version_count)
+        if copy_scan.is_done {
+            count_scan
+                .version_count
+                .saturating_sub(copy_scan.version_count)
         } else {
             0
         }
@@ -107,11 +109,11 @@ impl ImportStatus {
         let ImportProgress {
             error,
             updated_ms,
-            copy_scan: copied,
+            copy_scan,
             ..
         } = &self.progress;
         match error.as_str() {
-            "" if !copied.is_done
+            "" if !copy_scan.is_done
                 && now_ms().saturating_sub(*updated_ms) > INTERRUPTED_AFTER_MS =>
             {
                 Some("no gateway is running the import")
@@ -140,7 +142,7 @@ impl ImportStatus {
         }
     }
 
-    fn done_bytes(&self) -> u64 {
+    fn copied_bytes(&self) -> u64 {
         self.progress.done_bytes.max(self.progress.copy_scan.bytes)
     }
 
@@ -149,58 +151,58 @@ impl ImportStatus {
     /// the import is copying.
     pub fn seconds_left(&self) -> Option<u64> {
         let ImportProgress {
-            counted,
-            copy_scan: copied,
+            count_scan,
+            copy_scan,
             versions_per_second,
             bytes_per_second,
             ..
         } = &self.progress;
-        let estimate_from_bytes = counted
+        let estimate_from_bytes = count_scan
             .bytes
-            .saturating_sub(self.done_bytes())
+            .saturating_sub(self.copied_bytes())
             .checked_div(*bytes_per_second);
-        let estimate_from_versions = counted
+        let estimate_from_versions = count_scan
             .version_count
-            .saturating_sub(copied.version_count)
+            .saturating_sub(copy_scan.version_count)
             .checked_div(*versions_per_second);
         estimate_from_bytes
             .or(estimate_from_versions)
-            .filter(|_| counted.is_done && self.state() == "copying")
+            .filter(|_| count_scan.is_done && self.state_label() == "copying")
     }
 
     /// Returns the percentage of bytes copied, or `None` until the source has been fully counted.
     pub fn percent_done(&self) -> Option<u64> {
         let ImportProgress {
-            counted,
-            copy_scan: copied,
+            count_scan,
+            copy_scan,
             ..
         } = &self.progress;
-        let percent =
-            (u128::from(self.done_bytes()) * 100 / u128::from(counted.bytes.max(1))).min(99) as u64;
-        counted
+        let percent = (u128::from(self.copied_bytes()) * 100 / u128::from(count_scan.bytes.max(1)))
+            .min(99) as u64;
+        count_scan
             .is_done
-            .then_some(if copied.is_done { 100 } else { percent })
+            .then_some(if copy_scan.is_done { 100 } else { percent })
     }
 
     pub fn to_text(&self) -> String {
         let ImportProgress {
-            counted,
-            copy_scan: copied,
+            count_scan,
+            copy_scan,
             bytes_per_second,
             ..
         } = &self.progress;
-        let lower_bound_prefix = if counted.is_done { "" } else { "at least " };
+        let lower_bound_prefix = if count_scan.is_done { "" } else { "at least " };
         let mut text = format!(
             "import {} into {}: {}, {} of {lower_bound_prefix}{} versions, {} of {lower_bound_prefix}{}",
-            self.source,
+            self.source_bucket,
             self.bucket,
-            self.state(),
-            copied.version_count,
-            counted.version_count.max(copied.version_count),
-            ByteSize(self.done_bytes()),
-            ByteSize(counted.bytes.max(self.done_bytes())),
+            self.state_label(),
+            copy_scan.version_count,
+            count_scan.version_count.max(copy_scan.version_count),
+            ByteSize(self.copied_bytes()),
+            ByteSize(count_scan.bytes.max(self.copied_bytes())),
         );
-        if self.state() == "copying" {
+        if self.state_label() == "copying" {
             text.extend(self.percent_done().map(|percent| format!(" ({percent} %)")));
             text.push_str(&format!(", {}/s", ByteSize(*bytes_per_second)));
             text.extend(
@@ -214,9 +216,9 @@ impl ImportStatus {
     pub fn as_json(&self) -> Value {
         let progress = &self.progress;
         json!({
-            "bucket": self.bucket.as_str(), "source": self.source, "state": self.state(), "error": self.interruption_reason(),
-            "versions_done": progress.copy_scan.version_count, "bytes_done": self.done_bytes(),
-            "versions_total": progress.counted.version_count, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
+            "bucket": self.bucket.as_str(), "source": self.source_bucket, "state": self.state_label(), "error": self.interruption_reason(),
+            "versions_done": progress.copy_scan.version_count, "bytes_done": self.copied_bytes(),
+            "versions_total": progress.count_scan.version_count, "bytes_total": progress.count_scan.bytes, "is_counted": progress.count_scan.is_done,
             "percent": self.percent_done(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
             "failed_keys": progress.failed_key_count,
             "failures": progress.failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect::<Vec<_>>(),
@@ -231,21 +233,21 @@ mod tests {
 
     #[test]
     fn time_estimate_requires_counted_source_and_running_import() {
-        let scan = |bytes, is_done| ImportScan {
+        let make_scan = |bytes, is_done| ImportScan {
             bytes,
             is_done,
             ..ImportScan::default()
         };
         let progress = ImportProgress {
             updated_ms: now_ms(),
-            counted: scan(1000, true),
-            copy_scan: scan(400, false),
+            count_scan: make_scan(1000, true),
+            copy_scan: make_scan(400, false),
             bytes_per_second: 20,
             ..ImportProgress::default()
         };
         let import_status = |progress| ImportStatus {
             bucket: BucketName::new("photos").unwrap(),
-            source: "old/photos".to_owned(),
+            source_bucket: "old/photos".to_owned(),
             progress,
         };
         let running_import = import_status(progress.clone());
@@ -259,23 +261,23 @@ mod tests {
         );
         assert_eq!(
             import_status(ImportProgress {
-                counted: scan(1000, false),
+                count_scan: make_scan(1000, false),
                 ..progress.clone()
             })
             .seconds_left(),
             None
         );
         let import_with_vanished_versions = import_status(ImportProgress {
-            counted: ImportScan {
+            count_scan: ImportScan {
                 version_count: 7,
-                ..scan(0, true)
+                ..make_scan(0, true)
             },
-            copy_scan: scan(0, true),
+            copy_scan: make_scan(0, true),
             ..progress.clone()
         });
         assert_eq!(
             (
-                import_with_vanished_versions.state(),
+                import_with_vanished_versions.state_label(),
                 import_with_vanished_versions.vanished_version_count()
             ),
             ("incomplete", 7)
@@ -287,7 +289,7 @@ mod tests {
         });
         assert_eq!(
             (
-                interrupted_import.state(),
+                interrupted_import.state_label(),
                 interrupted_import.seconds_left()
             ),
             ("interrupted", None)

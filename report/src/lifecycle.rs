@@ -16,7 +16,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The progress of the latest daily lifecycle scan in each metadata group that has run one.
 #[derive(Default)]
 pub struct LifecycleProgress {
-    scans: Vec<LifecycleScanProgress>,
+    group_scans: Vec<LifecycleScanProgress>,
     /// Number of metadata groups, including those that did not respond or have not started a scan.
     group_count: usize,
 }
@@ -38,7 +38,7 @@ impl LifecycleProgress {
             }
         });
         Self {
-            scans: join_all(queries).await.into_iter().flatten().collect(),
+            group_scans: join_all(queries).await.into_iter().flatten().collect(),
             group_count,
         }
     }
@@ -46,13 +46,13 @@ impl LifecycleProgress {
     /// Returns the midnight at which the latest scan was scheduled to start, in milliseconds since
     /// the Unix epoch.
     pub fn latest_scan_start_ms(&self) -> Option<u64> {
-        self.scans.iter().map(|scan| scan.midnight_ms).max()
+        self.group_scans.iter().map(|scan| scan.midnight_ms).max()
     }
 
     /// Returns the number of groups that have finished the latest scan.
     pub fn finished_group_count(&self) -> usize {
         let latest_midnight_ms = self.latest_scan_start_ms();
-        self.scans
+        self.group_scans
             .iter()
             .filter(|scan| scan.is_done && Some(scan.midnight_ms) == latest_midnight_ms)
             .count()
@@ -60,7 +60,7 @@ impl LifecycleProgress {
 
     fn sum_over_latest_scan(&self, get_field: impl Fn(&LifecycleScanProgress) -> u64) -> u64 {
         let latest_midnight_ms = self.latest_scan_start_ms();
-        self.scans
+        self.group_scans
             .iter()
             .filter(|scan| Some(scan.midnight_ms) == latest_midnight_ms)
             .map(get_field)
@@ -81,7 +81,7 @@ impl LifecycleProgress {
         Some(format!(
             "lifecycle: scan of {scan_date}: {progress_text}, {} versions and uploads scanned, {} \
              removed",
-            self.sum_over_latest_scan(|group_scan| group_scan.rows),
+            self.sum_over_latest_scan(|group_scan| group_scan.scanned_count),
             self.sum_over_latest_scan(|group_scan| group_scan.removed_count)
         ))
     }
@@ -89,7 +89,7 @@ impl LifecycleProgress {
     pub fn as_json(&self) -> Value {
         json!(self.latest_scan_start_ms().map(|midnight_ms| json!({
             "midnight_ms": midnight_ms, "groups": self.group_count, "groups_done": self.finished_group_count(),
-            "rows": self.sum_over_latest_scan(|group_scan| group_scan.rows), "removed": self.sum_over_latest_scan(|group_scan| group_scan.removed_count),
+            "rows": self.sum_over_latest_scan(|group_scan| group_scan.scanned_count), "removed": self.sum_over_latest_scan(|group_scan| group_scan.removed_count),
         })))
     }
 }
@@ -100,18 +100,19 @@ mod tests {
 
     #[test]
     fn only_the_latest_scan_is_reported() {
-        let scan = |midnight_ms, is_done, rows, removed| LifecycleScanProgress {
-            midnight_ms,
-            is_done,
-            rows,
-            removed_count: removed,
-            ..LifecycleScanProgress::default()
-        };
+        let make_scan =
+            |midnight_ms, is_done, scanned_row_count, removed_count| LifecycleScanProgress {
+                midnight_ms,
+                is_done,
+                scanned_count: scanned_row_count,
+                removed_count,
+                ..LifecycleScanProgress::default()
+            };
         let day_ms = 86_400_000;
         let format_date = |timestamp_ms: u64| format!("day {}", timestamp_ms / day_ms);
         let status_line_for = |scans: &[LifecycleScanProgress]| {
             LifecycleProgress {
-                scans: scans.to_vec(),
+                group_scans: scans.to_vec(),
                 group_count: scans.len(),
             }
             .to_text(format_date)
@@ -119,9 +120,9 @@ mod tests {
         assert_eq!(status_line_for(&[]), None);
         assert_eq!(
             status_line_for(&[
-                scan(2 * day_ms, true, 7, 1),
-                scan(2 * day_ms, false, 5, 2),
-                scan(day_ms, true, 100, 100)
+                make_scan(2 * day_ms, true, 7, 1),
+                make_scan(2 * day_ms, false, 5, 2),
+                make_scan(day_ms, true, 100, 100)
             ])
             .as_deref(),
             Some(
@@ -129,11 +130,11 @@ mod tests {
                  removed"
             )
         );
-        let line = status_line_for(&[scan(day_ms, true, 7, 0)])
+        let line = status_line_for(&[make_scan(day_ms, true, 7, 0)])
             .expect("a finished scan should have a status line");
         assert!(line.contains("day 1: done, 7 "), "{line}");
         let one_group_unresponsive = LifecycleProgress {
-            scans: vec![scan(day_ms, true, 7, 0)],
+            group_scans: vec![make_scan(day_ms, true, 7, 0)],
             group_count: 2,
         };
         let line = one_group_unresponsive.to_text(format_date).unwrap();

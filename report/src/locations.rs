@@ -7,7 +7,9 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{GroupLocations, GroupMove};
 
 /// Returns the replicas that host each metadata group, or `None` if every replica hosts all groups.
-pub async fn fetch(metadata: &Metadata) -> Result<Option<GroupLocations>, ReportError> {
+pub async fn fetch_group_locations(
+    metadata: &Metadata,
+) -> Result<Option<GroupLocations>, ReportError> {
     Ok(metadata.group_locations().await?)
 }
 
@@ -15,7 +17,7 @@ pub async fn fetch(metadata: &Metadata) -> Result<Option<GroupLocations>, Report
 pub fn to_text(locations: Option<&GroupLocations>) -> Option<String> {
     let GroupMove {
         group,
-        from: from_replica,
+        source_replica: from_replica,
         destination_replica: to_replica,
         is_cancelled,
     } = locations?.current_move.as_ref()?;
@@ -33,7 +35,7 @@ pub fn to_text(locations: Option<&GroupLocations>) -> Option<String> {
 pub fn as_json(locations: Option<&GroupLocations>) -> Value {
     let current_move = locations.and_then(|locations| locations.current_move.as_ref());
     current_move.map_or(Value::Null, |current_move| {
-        json!({ "group": current_move.group.0, "from": current_move.from, "to": current_move.destination_replica, "given_up": current_move.is_cancelled })
+        json!({ "group": current_move.group.0, "from": current_move.source_replica, "to": current_move.destination_replica, "given_up": current_move.is_cancelled })
     })
 }
 
@@ -48,7 +50,7 @@ mod tests {
         let locations_with_move = |is_cancelled| {
             let current_move = GroupMove {
                 group: MetaGroupId(2),
-                from: 1,
+                source_replica: 1,
                 destination_replica: 4,
                 is_cancelled,
             };

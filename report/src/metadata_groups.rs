@@ -27,7 +27,7 @@ impl MetadataGroupHealth {
             status.count_current_and_lagging_voters(group_status);
         Self {
             group: group_status.group,
-            leader_id: status.leader(group_status.group),
+            leader_id: status.leader_id(group_status.group),
             term: group_status.term,
             applied_index: group_status.applied_index,
             voter_count: group_status.voters.len(),
@@ -94,23 +94,24 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica_status = |(replica, leader_id, term)| {
+        let replica_status = |(replica_id, leader_id, term)| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
-                    replica_id: replica,
+                    replica_id,
                     groups: vec![group_status(leader_id, term)],
                 },
             )
         };
-        let leader_lines = |replicas: &[(u64, u64, u64)]| {
-            let replicas = replicas.iter().copied().map(replica_status).collect();
+        let leader_lines = |replica_views: &[(u64, u64, u64)]| {
+            let replicas = replica_views.iter().copied().map(replica_status).collect();
             let status = MetadataStatus {
                 replicas,
                 unreachable_addresses: Vec::new(),
             };
-            let format_leader_and_term =
-                |group: MetadataGroupHealth| format!("{} {}", group.leader_text(), group.term);
+            let format_leader_and_term = |group_health: MetadataGroupHealth| {
+                format!("{} {}", group_health.leader_text(), group_health.term)
+            };
             health_per_group(&status)
                 .map(format_leader_and_term)
                 .collect::<Vec<_>>()
@@ -128,7 +129,7 @@ mod tests {
 
     #[test]
     fn json_has_numbers_alongside_text() {
-        let group = MetadataGroupHealth {
+        let group_health = MetadataGroupHealth {
             group: MetaGroupId(2),
             leader_id: Some(3),
             term: 7,
@@ -141,10 +142,10 @@ mod tests {
             "group": MetaGroupId(2).to_string(), "leader": "meta-3", "term": 7, "applied": 9, "may_lose": 0,
             "voters": "2 of 3, 1 catching up", "group_id": 2, "leader_id": 3, "voters_total": 3, "voters_there": 2, "voters_behind": 1,
         });
-        assert_eq!(group.as_json(), expected);
+        assert_eq!(group_health.as_json(), expected);
         let leaderless_json = MetadataGroupHealth {
             leader_id: None,
-            ..group
+            ..group_health
         }
         .as_json();
         assert_eq!(

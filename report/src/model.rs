@@ -1,15 +1,15 @@
 //! The cluster health model. `tenfour status`, the web console and the Prometheus exporter all
-//! render the same [`Health`].
+//! render the same [`ClusterHealth`].
 //!
 //! The model treats something as healthy only if that is confirmed. A node without a recent
 //! heartbeat counts as down even before the failure detector marks it down. A metadata Raft group
 //! counts as available only after it has served a linearizable read.
 
-use crate::health::{effective_map, silent_nodes};
+use crate::health::{effective_map, find_silent_nodes};
 use crate::imports::{self, ImportStatus};
 use crate::replication::{self, ReplicationByBucket};
-use crate::shapes::Shapes;
-use crate::stripes::{StripeRedundancy, is_responsive};
+use crate::shapes::ShapesInUse;
+use crate::stripes::{StripeRedundancy, is_group_responsive};
 use crate::{ReportError, events, fetch_cluster_status};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
 
-/// Time limits for collecting a [`Health`].
+/// Time limits for collecting a [`ClusterHealth`].
 #[derive(Clone, Copy, Debug)]
 pub struct HealthTimeLimits {
     /// Maximum age of a heartbeat that still counts as recent, measured at the start of the
@@ -44,7 +44,7 @@ pub struct HealthTimeLimits {
 
 impl HealthTimeLimits {
     /// Limits for an operator who is willing to wait for exact numbers.
-    pub fn thorough() -> Self {
+    pub fn for_exact_counts() -> Self {
         let scan_timeout = Duration::from_secs(20).scaled();
         Self {
             misplaced_scan_timeout: scan_timeout,
@@ -65,7 +65,7 @@ impl HealthTimeLimits {
 
     /// Limits for periodic polling. Heartbeats from shortly before the collection count as recent,
     /// so a healthy cluster is reported without waiting for new ones.
-    pub fn polling() -> Self {
+    pub fn for_polling() -> Self {
         Self {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
             misplaced_scan_timeout: Duration::from_secs(2).scaled(),
@@ -78,20 +78,20 @@ impl HealthTimeLimits {
 /// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) derives a severity
 /// and a summary from it.
 #[derive(Clone, Debug)]
-pub struct Health {
+pub struct ClusterHealth {
     /// The nodes, disks and gateways, as seen by metadata group 0, which holds the cluster
     /// configuration.
     pub status: ClusterStatus,
     /// Nodes that are up in the cluster map, but sent no heartbeat in time.
-    pub silent_nodes: BTreeSet<NodeId>,
+    pub silent_node_ids: BTreeSet<NodeId>,
     /// A copy of the cluster map in which silent nodes are marked down, and out-of-service disks
     /// are marked lost.
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
-    pub stripes: StripeRedundancy,
+    pub stripe_redundancy: StripeRedundancy,
     /// The stripe shapes in use. A shape is a stripe's number of data shards, and a wider shape has
     /// more of them.
-    pub shapes: Shapes,
+    pub shapes: ShapesInUse,
     /// How many more node or disk failures the cluster can tolerate. `None` if some objects cannot
     /// be read, or if there are no placement groups.
     pub tolerance: Option<Tolerance>,
@@ -106,7 +106,7 @@ pub struct Health {
     pub imports: Vec<ImportStatus>,
 }
 
-impl Health {
+impl ClusterHealth {
     /// Queries the cluster. Fails if metadata group 0 is unavailable.
     pub async fn collect(
         metadata: &Metadata,
@@ -122,26 +122,29 @@ impl Health {
         ) = futures::join!(
             wait_for_heartbeats(metadata, limits),
             metadata.status(),
-            join_all(groups.iter().map(|group| is_responsive(
+            join_all(groups.iter().map(|group| is_group_responsive(
                 metadata,
                 *group,
                 limits.response_timeout
             ))),
             timeout(limits.response_timeout, events::fetch_backlogs(metadata)),
-            timeout(limits.response_timeout, replication::fetch(metadata)),
+            timeout(
+                limits.response_timeout,
+                replication::fetch_by_bucket(metadata)
+            ),
         );
-        let (status, silent_nodes) = heartbeats_result?;
+        let (status, silent_node_ids) = heartbeats_result?;
         let shapes = timeout(
             limits.response_timeout,
-            Shapes::fetch(metadata, &status.map),
+            ShapesInUse::fetch(metadata, &status.map),
         )
         .await;
-        let shapes = shapes.unwrap_or_else(|_| Shapes::assume_worst_case(&status.map));
+        let shapes = shapes.unwrap_or_else(|_| ShapesInUse::assume_worst_case(&status.map));
         let mut health =
-            Self::new(status, silent_nodes, replica_status_result?).with_shapes(shapes);
+            Self::new(status, silent_node_ids, replica_status_result?).with_shapes(shapes);
         health.event_backlogs = backlogs_result.unwrap_or_default();
         health.replication = replication_result.ok().and_then(Result::ok);
-        health.imports = timeout(limits.response_timeout, imports::fetch(metadata))
+        health.imports = timeout(limits.response_timeout, imports::fetch_statuses(metadata))
             .await
             .unwrap_or_default();
         let mut available_groups = Vec::new();
@@ -176,20 +179,20 @@ impl Health {
     /// misplaced, and that no stored stripe has more data shards than new stripes get.
     pub fn new(
         status: ClusterStatus,
-        silent_nodes: BTreeSet<NodeId>,
+        silent_node_ids: BTreeSet<NodeId>,
         metadata_status: MetadataStatus,
     ) -> Self {
         let mut map = effective_map(&status);
         let silent_map_nodes = map
             .nodes
             .iter_mut()
-            .filter(|(id, _)| silent_nodes.contains(id));
+            .filter(|(id, _)| silent_node_ids.contains(id));
         silent_map_nodes.for_each(|(_, node)| node.state = NodeState::Down);
-        let shapes = Shapes::assume_none_wider(&status.map);
+        let shapes = ShapesInUse::assume_none_wider(&status.map);
         Self {
-            tolerance: map.tolerance(shapes.widest),
+            tolerance: map.current_tolerance(shapes.widest),
             shapes,
-            stripes: StripeRedundancy {
+            stripe_redundancy: StripeRedundancy {
                 has_scanned_all_misplaced: true,
                 has_exact_counts: true,
                 ..StripeRedundancy::default()
@@ -199,7 +202,7 @@ impl Health {
             replication: Some(ReplicationByBucket::new()),
             imports: Vec::new(),
             status,
-            silent_nodes,
+            silent_node_ids,
             effective_map: map,
             metadata_status,
         }
@@ -207,9 +210,9 @@ impl Health {
 
     /// Sets the shapes, and recomputes the tolerance for the widest one. Call this before
     /// [`Self::with_stripe_redundancy`].
-    pub fn with_shapes(self, shapes: Shapes) -> Self {
+    pub fn with_shapes(self, shapes: ShapesInUse) -> Self {
         Self {
-            tolerance: self.effective_map.tolerance(shapes.widest),
+            tolerance: self.effective_map.current_tolerance(shapes.widest),
             shapes,
             ..self
         }
@@ -224,7 +227,7 @@ impl Health {
             map_tolerance.min_with(stripe_redundancy.worst_tolerance.unwrap_or(map_tolerance))
         });
         Self {
-            stripes: stripe_redundancy,
+            stripe_redundancy,
             tolerance,
             ..self
         }
@@ -232,7 +235,7 @@ impl Health {
 
     /// Whether a node is suspected to be down: it is up in the map, but its heartbeats are overdue.
     pub fn is_suspected(&self, node_id: NodeId) -> bool {
-        self.silent_nodes.contains(&node_id) || self.status.suspected_nodes.contains(&node_id)
+        self.silent_node_ids.contains(&node_id) || self.status.suspected_nodes.contains(&node_id)
     }
 
     /// How many more metadata replica failures the cluster can tolerate; `None` if a group is
@@ -270,7 +273,7 @@ async fn wait_for_heartbeats(
         // count as recent.
         let elapsed = start_time.elapsed();
         let status = fetch_cluster_status(metadata).await?;
-        let silent_node_ids = silent_nodes(
+        let silent_node_ids = find_silent_nodes(
             &status,
             elapsed + limits.max_heartbeat_age,
             metadata.level() > Level::FIRST,

@@ -11,8 +11,8 @@
 
 use crate::ReportError;
 use crate::health::{has_unreadable_placement_group, planned_node_tolerance};
-use crate::shapes::Shapes;
-use crate::stripes::{count_misplaced_shards, stored_bytes};
+use crate::shapes::ShapesInUse;
+use crate::stripes::{count_misplaced_shards, fetch_stored_bytes};
 use crate::units::ByteSize;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
@@ -112,28 +112,28 @@ pub async fn admit_nodes(
 }
 
 /// Starts draining a node, which keeps serving its shards until they have moved.
-pub async fn drain(
+pub async fn drain_node(
     metadata: &Metadata,
-    node_id: NodeId,
+    node: NodeId,
     force: bool,
 ) -> Result<String, NodeActionError> {
-    let node_number = node_id.0;
+    let node_number = node.0;
     let needs_force_error = |reason: String| NodeActionError::NeedsOverride {
         reason,
         flag: OverrideFlag::Force,
     };
     let map = metadata.refresh_map().await?;
-    node_state(&map, node_id)?;
+    require_node_state(&map, node)?;
     let mut map_after_drain = (*map).clone();
-    let disks = map_after_drain
+    let node_disks = map_after_drain
         .disks
         .values_mut()
-        .filter(|disk| disk.node == node_id);
-    disks.for_each(|disk| disk.state = DiskState::Draining);
+        .filter(|disk| disk.node == node);
+    node_disks.for_each(|disk| disk.state = DiskState::Draining);
     // Check the fault tolerance of the stripes with the most data shards (the widest shape). New
     // stripes may get fewer data shards after the drain, but stored stripes do not change until
     // they are rewritten.
-    let widest_shape = Shapes::fetch(metadata, &map).await.widest;
+    let widest_shape = ShapesInUse::fetch(metadata, &map).await.widest;
     let (current_tolerance, tolerance_after_drain) = (
         planned_node_tolerance(&map, widest_shape),
         planned_node_tolerance(&map_after_drain, widest_shape),
@@ -147,8 +147,8 @@ pub async fn drain(
         )));
     }
     let (used_bytes, capacity_bytes) = (
-        stored_bytes(metadata).await?,
-        usable_capacity(&map_after_drain),
+        fetch_stored_bytes(metadata).await?,
+        usable_capacity_bytes(&map_after_drain),
     );
     if used_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
         return Err(needs_force_error(format!(
@@ -157,8 +157,8 @@ pub async fn drain(
             ByteSize(used_bytes)
         )));
     }
-    commit_cluster_command(metadata, ClusterCommand::DrainNode { node: node_id }).await?;
-    let slot_count = map.count_slots_referencing(&node_disk_ids(&map, node_id)) as u64;
+    commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
+    let slot_count = map.count_slots_referencing(&node_disk_ids(&map, node)) as u64;
     Ok(format!(
         "draining node {node_number}: {slot_count} of {} placement group slots (about {}) will \
          move; the node keeps serving its shards until they have been copied to other nodes",
@@ -168,14 +168,14 @@ pub async fn drain(
 }
 
 /// Replaces `old_node_id` with `new_node_id`, which must be waiting for admission.
-pub async fn replace(
+pub async fn replace_node(
     metadata: &Metadata,
     old_node_id: NodeId,
     new_node_id: NodeId,
 ) -> Result<String, NodeActionError> {
     let map = metadata.refresh_map().await?;
-    node_state(&map, old_node_id)?;
-    if node_state(&map, new_node_id)? != NodeState::Up {
+    require_node_state(&map, old_node_id)?;
+    if require_node_state(&map, new_node_id)? != NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
             "node {} is not responding: start it first",
             new_node_id.0
@@ -183,7 +183,7 @@ pub async fn replace(
     }
     let slot_count = map.count_slots_referencing(&node_disk_ids(&map, old_node_id)) as u64;
     let bytes_to_move =
-        stored_bytes(metadata).await? / (total_slot_count(&map) as u64).max(1) * slot_count;
+        fetch_stored_bytes(metadata).await? / (total_slot_count(&map) as u64).max(1) * slot_count;
     let new_disks = map.disks.values().filter(|disk| disk.node == new_node_id);
     let capacity_bytes = new_disks
         .map(|disk| u64::from(disk.weight) << 30)
@@ -200,8 +200,8 @@ pub async fn replace(
     commit_cluster_command(
         metadata,
         ClusterCommand::ReplaceNode {
-            from: old_node_id,
-            to: new_node_id,
+            old_node: old_node_id,
+            new_node: new_node_id,
         },
     )
     .await?;
@@ -216,38 +216,38 @@ pub async fn replace(
 /// Puts a node that was marked out back into service. Its disks must still be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
-    node_id: NodeId,
+    node: NodeId,
 ) -> Result<String, NodeActionError> {
     commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
-            node: node_id,
+            node,
             state: NodeState::Up,
         },
     )
     .await?;
     Ok(format!(
         "node {} has been returned to service: start it now",
-        node_id.0
+        node.0
     ))
 }
 
 /// Declares a node and its disks lost, so that its shards are rebuilt elsewhere.
 pub async fn declare_lost(
     metadata: &Metadata,
-    node_id: NodeId,
+    node: NodeId,
     accept_loss: bool,
 ) -> Result<String, NodeActionError> {
-    let node_number = node_id.0;
+    let node_number = node.0;
     let map = metadata.refresh_map().await?;
-    if node_state(&map, node_id)? == NodeState::Up {
+    if require_node_state(&map, node)? == NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
             "node {node_number} is up: drain it instead (`tenfour admin node drain {node_number}`); --force \
              is only for a node that is lost with its disks"
         )));
     }
     if !accept_loss
-        && has_unreadable_placement_group(&map, Shapes::fetch(metadata, &map).await.widest)
+        && has_unreadable_placement_group(&map, ShapesInUse::fetch(metadata, &map).await.widest)
     {
         let reason = format!(
             "without node {node_number}, some objects have too few shards and would be lost \
@@ -263,13 +263,13 @@ pub async fn declare_lost(
     commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
-            node: node_id,
+            node,
             state: NodeState::Out,
         },
     )
     .await?;
-    for disk_id in node_disk_ids(&map, node_id) {
-        commit_cluster_command(metadata, ClusterCommand::PoisonDisk { disk: disk_id }).await?;
+    for disk in node_disk_ids(&map, node) {
+        commit_cluster_command(metadata, ClusterCommand::PoisonDisk { disk }).await?;
     }
     Ok(format!(
         "node {node_number} has been declared lost: its shards are being rebuilt on the other nodes"
@@ -280,17 +280,17 @@ pub async fn declare_lost(
 /// group still uses the node. Returns the node's disks.
 pub async fn close_to_writes(
     metadata: &Metadata,
-    node_id: NodeId,
+    node: NodeId,
 ) -> Result<Vec<DiskId>, NodeActionError> {
-    let node_number = node_id.0;
+    let node_number = node.0;
     let map = metadata.refresh_map().await?;
-    let state = node_state(&map, node_id)?;
-    let disk_ids = node_disk_ids(&map, node_id);
+    let state = require_node_state(&map, node)?;
+    let disk_ids = node_disk_ids(&map, node);
     let slot_count = map.count_slots_referencing(&disk_ids);
     if slot_count > 0 {
         let still_used_text =
             format!("node {node_number} still holds {slot_count} placement group slots");
-        return Err(if is_leaving(&map, node_id) {
+        return Err(if is_leaving(&map, node) {
             NodeActionError::NotYet {
                 reason: format!("{still_used_text}: these slots are being moved to other nodes"),
                 retry_hint: "try again later",
@@ -306,11 +306,7 @@ pub async fn close_to_writes(
             ))
         });
     }
-    commit_cluster_command(
-        metadata,
-        ClusterCommand::CloseNodeToWrites { node: node_id },
-    )
-    .await?;
+    commit_cluster_command(metadata, ClusterCommand::CloseNodeToWrites { node }).await?;
     Ok(disk_ids)
 }
 
@@ -339,14 +335,14 @@ pub async fn ensure_no_misplaced_shards(
 
 /// Permanently removes a node. Call [`close_to_writes`] first. The node must hold no data that is still
 /// needed.
-pub async fn remove_closed(
+pub async fn remove_closed_node(
     metadata: &Metadata,
-    node_id: NodeId,
+    node: NodeId,
 ) -> Result<String, NodeActionError> {
-    commit_cluster_command(metadata, ClusterCommand::RemoveNode { node: node_id }).await?;
+    commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
     Ok(format!(
         "node {} has been removed; it held no data that is still needed",
-        node_id.0
+        node.0
     ))
 }
 
@@ -358,7 +354,7 @@ pub async fn close_and_remove(
 ) -> Result<String, NodeActionError> {
     let disk_ids = close_to_writes(metadata, node_id).await?;
     ensure_no_misplaced_shards(metadata, node_id, &disk_ids).await?;
-    remove_closed(metadata, node_id).await
+    remove_closed_node(metadata, node_id).await
 }
 
 /// Whether a node's placement group slots are being reassigned to other nodes. False for a node
@@ -366,7 +362,7 @@ pub async fn close_and_remove(
 pub fn is_leaving(map: &ClusterMap, node_id: NodeId) -> bool {
     map.nodes
         .get(&node_id)
-        .is_none_or(|node_id| node_id.state == NodeState::Out)
+        .is_none_or(|node| node.state == NodeState::Out)
         || map
             .disks
             .values()
@@ -374,8 +370,8 @@ pub fn is_leaving(map: &ClusterMap, node_id: NodeId) -> bool {
 }
 
 /// Returns a node's state, or an error if the node is unknown.
-pub fn node_state(map: &ClusterMap, node_id: NodeId) -> Result<NodeState, NodeActionError> {
-    let state = map.nodes.get(&node_id).map(|node_id| node_id.state);
+pub fn require_node_state(map: &ClusterMap, node_id: NodeId) -> Result<NodeState, NodeActionError> {
+    let state = map.nodes.get(&node_id).map(|node| node.state);
     state.ok_or_else(|| {
         NodeActionError::Impossible(format!(
             "the cluster has no node {}; `tenfour status` lists the nodes",
@@ -400,11 +396,14 @@ pub fn pending_slot_move_count(map: &ClusterMap) -> usize {
 
 /// Formats node numbers as `node 3` or `nodes 3, 4`.
 pub fn describe_nodes(node_ids: &[NodeId]) -> String {
-    let numbers: Vec<String> = node_ids.iter().map(|node| node.0.to_string()).collect();
+    let node_numbers: Vec<String> = node_ids
+        .iter()
+        .map(|node_id| node_id.0.to_string())
+        .collect();
     format!(
         "{} {}",
         if node_ids.len() == 1 { "node" } else { "nodes" },
-        numbers.join(", ")
+        node_numbers.join(", ")
     )
 }
 
@@ -414,7 +413,7 @@ fn total_slot_count(map: &ClusterMap) -> usize {
 
 /// Returns the usable capacity, in bytes, of the disks that accept shards. A disk's weight is its
 /// size in GiB.
-fn usable_capacity(map: &ClusterMap) -> u64 {
+fn usable_capacity_bytes(map: &ClusterMap) -> u64 {
     let mut bytes_per_node: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (_, disk) in map
         .disks

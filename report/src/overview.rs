@@ -5,7 +5,7 @@ use crate::health::node_state_label;
 use crate::imports::ImportStatus;
 use crate::lifecycle::LifecycleProgress;
 use crate::metadata_groups::health_per_group;
-use crate::model::{Health, HealthTimeLimits};
+use crate::model::{ClusterHealth, HealthTimeLimits};
 use crate::rebalancing::{RemainingMoves, nodes_awaiting_admission};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
@@ -24,16 +24,16 @@ use tenfour_types::{DiskId, NodeId};
 /// How much time to spend scanning the stripe metadata for degraded stripes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
-    /// Scans with the limits of [`HealthTimeLimits::thorough`].
+    /// Scans with the limits of [`HealthTimeLimits::for_exact_counts`].
     Thorough,
-    /// Scans with the limits of [`HealthTimeLimits::polling`].
+    /// Scans with the limits of [`HealthTimeLimits::for_polling`].
     Quick,
 }
 
 /// A snapshot of a cluster's status.
 pub struct Overview {
     /// Nodes, disks, stripes and metadata replicas.
-    pub health: Health,
+    pub health: ClusterHealth,
     /// The feature levels of the cluster and its processes.
     pub feature_level: LevelStatus,
     pub backups: BackupCatalog,
@@ -55,35 +55,36 @@ impl Overview {
     ) -> BoxFuture<'_, Result<Self, ReportError>> {
         Box::pin(async move {
             let limits = if depth == ScanDepth::Thorough {
-                HealthTimeLimits::thorough()
+                HealthTimeLimits::for_exact_counts()
             } else {
-                HealthTimeLimits::polling()
+                HealthTimeLimits::for_polling()
             };
             let (health, feature_level, backups, lifecycle, splits, group_locations) = futures::join!(
-                Health::collect(metadata, limits),
+                ClusterHealth::collect(metadata, limits),
                 metadata.refresh_level(),
-                backups::fetch_or_default(metadata),
+                backups::fetch_catalog_or_empty(metadata),
                 LifecycleProgress::fetch(metadata),
-                splitting::fetch(metadata),
-                locations::fetch(metadata),
+                splitting::fetch_split_status(metadata),
+                locations::fetch_group_locations(metadata),
             );
             let (health, feature_level, splits, group_locations) =
                 (health?, feature_level?, splits?, group_locations?);
             let status = &health.status;
-            let remaining_moves =
-                if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
-                    RemainingMoves::fetch(metadata, &status.map).await?
-                } else {
-                    // Estimate from the disks' usage instead of scanning the stripes. That usage
-                    // includes uncollected garbage, which is acceptable here.
-                    let stored_bytes = status
-                        .disks
-                        .values()
-                        .flatten()
-                        .map(|disk| disk.used_bytes)
-                        .sum();
-                    RemainingMoves::estimate(metadata, &status.map, stored_bytes).await?
-                };
+            let remaining_moves = if depth == ScanDepth::Thorough
+                && health.unavailable_groups.is_empty()
+            {
+                RemainingMoves::fetch(metadata, &status.map).await?
+            } else {
+                // Estimate from the disks' usage instead of scanning the stripes. That usage
+                // includes uncollected garbage, which is acceptable here.
+                let stored_bytes = status
+                    .disks
+                    .values()
+                    .flatten()
+                    .map(|disk| disk.used_bytes)
+                    .sum();
+                RemainingMoves::estimate_without_scan(metadata, &status.map, stored_bytes).await?
+            };
             Ok(Self {
                 health,
                 feature_level,
@@ -97,10 +98,10 @@ impl Overview {
     }
 
     pub fn as_json(&self) -> Value {
-        let Health {
+        let ClusterHealth {
             status,
             effective_map,
-            stripes: stripe_redundancy,
+            stripe_redundancy,
             tolerance,
             ..
         } = &self.health;
@@ -111,7 +112,7 @@ impl Overview {
                 .details
                 .push("there is no backup of the metadata yet".to_owned());
         }
-        let mut repair_json = repair::as_json(&repair::sum(status));
+        let mut repair_json = repair::as_json(&repair::total_progress(status));
         repair_json["seconds_left"] = json!(repair::seconds_left(status));
         json!({
             "health": verdict.as_json(),
@@ -120,19 +121,19 @@ impl Overview {
             "level": self.feature_level.level,
             "groups": map.groups.len(),
             "groups_at_full_width": effective_map.healthy_group_count(),
-            "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
-            "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
+            "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.node_losses),
+            "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disk_losses),
             "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),
             "stripes_below_full_width": stripe_redundancy.degraded_count,
             "stripes_unreadable": stripe_redundancy.unreadable_count,
-            "worst_stripe_survives": stripe_redundancy.worst_tolerance.map(|worst| worst.nodes),
+            "worst_stripe_survives": stripe_redundancy.worst_tolerance.map(|worst| worst.node_losses),
             "stripes_counted_all": stripe_redundancy.has_scanned_all_misplaced,
             "stripe_counts_exact": stripe_redundancy.has_exact_counts,
             "stripe_shape": self.health.shapes.as_json(map),
             "space": space::as_json(status),
             "repair": repair_json,
             "garbage": garbage::as_json(status),
-            "scrub": scrub::as_json(&scrub::sum(status)),
+            "scrub": scrub::as_json(&scrub::total_progress(status)),
             "rebalancing": self.remaining_moves.as_json(),
             "node_out_after_ms": status.node_out_after_ms,
             "waiting": nodes_awaiting_admission(map),

@@ -4,7 +4,7 @@
 //! assigned to a disk.
 
 use crate::ReportError;
-use crate::stripes::stored_bytes;
+use crate::stripes::fetch_stored_bytes;
 use crate::units::{ByteSize, format_remaining};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ pub struct RemainingMoves {
     pub waiting_slot_count: usize,
     /// Estimate of the bytes left to move, based on the average slot size. It tends to be too high,
     /// because a partly moved slot counts in full.
-    pub bytes: u64,
+    pub bytes_left: u64,
     /// The configured rate limit and the measured rate.
     pub rates: RebalanceStatus,
 }
@@ -37,7 +37,7 @@ impl RemainingMoves {
 
     /// Like `fetch`, but does not scan the stripes. The caller supplies the total size of the
     /// stored data instead.
-    pub async fn estimate(
+    pub async fn estimate_without_scan(
         metadata: &Metadata,
         map: &ClusterMap,
         cluster_stored_bytes: u64,
@@ -59,21 +59,21 @@ impl RemainingMoves {
         let total_slot_count = (map.groups.len() * TOTAL_SHARDS).max(1) as u64;
         let cluster_stored_bytes = match cluster_stored_bytes {
             Some(cluster_stored_bytes) => cluster_stored_bytes,
-            None => stored_bytes(metadata).await?,
+            None => fetch_stored_bytes(metadata).await?,
         };
         let bytes_left = cluster_stored_bytes / total_slot_count
             * (moving_slot_count + waiting_slot_count) as u64;
         Ok(Self {
             moving_slot_count,
             waiting_slot_count,
-            bytes: bytes_left,
+            bytes_left,
             rates,
         })
     }
 
     /// Estimates the remaining time from the last minute's rate, if that is known.
     fn seconds_left(&self) -> Option<u64> {
-        self.bytes.checked_div(self.rates.bytes_per_second?)
+        self.bytes_left.checked_div(self.rates.bytes_per_second?)
     }
 
     /// Returns the line for `tenfour status`.
@@ -97,13 +97,13 @@ impl RemainingMoves {
              {time_left_text}",
             self.moving_slot_count,
             self.waiting_slot_count,
-            ByteSize(self.bytes)
+            ByteSize(self.bytes_left)
         )
     }
 
     pub fn as_json(&self) -> serde_json::Value {
         json!({
-            "slots_moving": self.moving_slot_count, "slots_waiting": self.waiting_slot_count, "bytes_left": self.bytes,
+            "slots_moving": self.moving_slot_count, "slots_waiting": self.waiting_slot_count, "bytes_left": self.bytes_left,
             "bytes_per_second": self.rates.bytes_per_second, "seconds_left": self.seconds_left(), "paused": self.rates.limits.max_moving_slots == Some(0),
         })
     }
@@ -136,7 +136,7 @@ pub fn nodes_awaiting_admission(map: &ClusterMap) -> Vec<NodeId> {
 pub fn describe_nodes_awaiting_admission(map: &ClusterMap) -> Option<String> {
     let node_numbers: Vec<String> = nodes_awaiting_admission(map)
         .iter()
-        .map(|node| node.0.to_string())
+        .map(|node_id| node_id.0.to_string())
         .collect();
     let node_list = Some(node_numbers.join(" ")).filter(|nodes| !nodes.is_empty())?;
     Some(format!(
@@ -158,7 +158,7 @@ mod tests {
         let mut remaining_moves = RemainingMoves {
             moving_slot_count: 3,
             waiting_slot_count: 4,
-            bytes: 600 << 20,
+            bytes_left: 600 << 20,
             rates: RebalanceStatus::default(),
         };
         let text = "rebalancing: 3 placement group slots moving, 4 queued, about 600MiB";

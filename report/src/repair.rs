@@ -5,7 +5,7 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, RepairProgress};
 use tenfour_placement::NodeState;
 
 /// Sums the repair progress of all nodes.
-pub fn sum(status: &ClusterStatus) -> RepairProgress {
+pub fn total_progress(status: &ClusterStatus) -> RepairProgress {
     let mut total = RepairProgress::default();
     for progress in status.repair.values() {
         total.shards_left += progress.shards_left;
@@ -23,7 +23,7 @@ pub fn sum(status: &ClusterStatus) -> RepairProgress {
 /// Returns `None` if shards are left but no node is rebuilding. Also returns `None` until the first
 /// shard has been rebuilt, because the average shard size is unknown before that.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
-    let total = sum(status);
+    let total = total_progress(status);
     if total.shards_left == 0 {
         return Some(0);
     }
@@ -57,7 +57,7 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
-    let total = sum(status);
+    let total = total_progress(status);
     let repairing_node_count = status
         .repair
         .values()
@@ -65,17 +65,17 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .count();
     let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
     let nodes = status.map.nodes.iter();
-    let down_nodes: Vec<String> = nodes
+    let down_node_names: Vec<String> = nodes
         .filter(|(_, node)| node.state == NodeState::Down)
         .map(|(id, _)| id.to_string())
         .collect();
     let activity_text = match total.shards_left {
-        0 if down_nodes.is_empty() => "nothing to do".to_owned(),
+        0 if down_node_names.is_empty() => "nothing to do".to_owned(),
         // A node that is down keeps its place in its placement groups, so its shards are not
         // rebuilt until it is marked out.
         0 => format!(
             "waiting for {} to return or be marked out",
-            down_nodes.join(", ")
+            down_node_names.join(", ")
         ),
         shards_left => format!(
             "{shards_left} shards left on {repairing_node_count} nodes, {:.1} MiB/s now",
@@ -130,12 +130,12 @@ mod tests {
             bytes_per_second,
         };
         let seconds_left_for = |progress_by_node: &[RepairProgress]| {
-            let repair = (1..)
+            let repair_by_node = (1..)
                 .map(NodeId)
                 .zip(progress_by_node.iter().copied())
                 .collect();
             seconds_left(&ClusterStatus {
-                repair,
+                repair: repair_by_node,
                 ..ClusterStatus::default()
             })
         };

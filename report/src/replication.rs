@@ -16,7 +16,7 @@ const LAG_WARNING_SECONDS: u64 = 900;
 
 /// A bucket's replication queue, summed over the metadata groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BucketReplication {
+pub struct BucketReplicationStatus {
     pub pending: TaskTotals,
     pub failed: TaskTotals,
     /// Age of the oldest pending change; 0 if there is none.
@@ -29,34 +29,34 @@ pub struct BucketReplication {
 }
 
 /// The replicated buckets, by name.
-pub type ReplicationByBucket = BTreeMap<String, BucketReplication>;
+pub type ReplicationByBucket = BTreeMap<String, BucketReplicationStatus>;
 
 /// Returns the replication queue of each replicated bucket. Queries the metadata groups only if
 /// there is such a bucket.
-pub async fn fetch(metadata: &Metadata) -> Result<ReplicationByBucket, ReportError> {
+pub async fn fetch_by_bucket(metadata: &Metadata) -> Result<ReplicationByBucket, ReportError> {
     let config = metadata.refresh_config().await?;
-    let bucket_ids = config.buckets_with_document(DOCUMENT_NAME);
-    if bucket_ids.is_empty() {
+    let replicated_bucket_ids = config.buckets_with_document(DOCUMENT_NAME);
+    if replicated_bucket_ids.is_empty() {
         return Ok(ReplicationByBucket::new());
     }
     let groups = metadata.index_groups();
     let queries = groups
         .iter()
         .map(|group| metadata.replication_backlogs(*group));
-    let mut backlogs = BTreeMap::<BucketId, Vec<BacklogView>>::new();
+    let mut backlogs_by_bucket = BTreeMap::<BucketId, Vec<BacklogView>>::new();
     for group_backlog in try_join_all(queries).await?.into_iter().flatten() {
-        backlogs
+        backlogs_by_bucket
             .entry(group_backlog.bucket)
             .or_default()
             .push(group_backlog);
     }
     let (buckets, now_ms) = (config.buckets.values(), now_ms());
     Ok(buckets
-        .filter(|bucket| bucket_ids.contains_key(&bucket.id))
+        .filter(|bucket| replicated_bucket_ids.contains_key(&bucket.id))
         .map(|bucket| {
-            let group_backlogs = backlogs.remove(&bucket.id).unwrap_or_default();
+            let group_backlogs = backlogs_by_bucket.remove(&bucket.id).unwrap_or_default();
             let scan_id = requested_scan_id(&config.bucket_settings(bucket.id));
-            let total = BucketReplication::from_group_backlogs(
+            let total = BucketReplicationStatus::from_group_backlogs(
                 &group_backlogs,
                 groups.len(),
                 scan_id,
@@ -77,7 +77,7 @@ fn requested_scan_id(settings: &BucketSettings) -> u64 {
         .unwrap_or(0)
 }
 
-impl BucketReplication {
+impl BucketReplicationStatus {
     fn from_group_backlogs(
         group_backlogs: &[BacklogView],
         group_count: usize,
@@ -97,12 +97,12 @@ impl BucketReplication {
             ..Self::default()
         };
         for BacklogView { backlog, .. } in group_backlogs {
-            for (total_count, count) in [
+            for (combined_totals, group_totals) in [
                 (&mut total.pending, backlog.pending),
                 (&mut total.failed, backlog.failed),
             ] {
-                total_count.version_count += count.version_count;
-                total_count.bytes = total_count.bytes.saturating_add(count.bytes);
+                combined_totals.version_count += group_totals.version_count;
+                combined_totals.bytes = combined_totals.bytes.saturating_add(group_totals.bytes);
             }
             total.is_scanning |= !backlog.has_finished_scan(requested_scan_id);
             if total.error.is_empty() {
@@ -170,15 +170,15 @@ impl BucketReplication {
 pub fn to_text(replication: &ReplicationByBucket) -> impl Iterator<Item = String> {
     replication
         .iter()
-        .filter(|(_, bucket)| !bucket.is_up_to_date())
-        .map(|(name, bucket)| format!("replication of {name}: {}", bucket.describe()))
+        .filter(|(_, bucket_status)| !bucket_status.is_up_to_date())
+        .map(|(name, bucket_status)| format!("replication of {name}: {}", bucket_status.describe()))
 }
 
 pub fn as_json(replication: &ReplicationByBucket) -> Value {
     let entries = replication.iter();
     Value::Object(
         entries
-            .map(|(name, bucket)| (name.clone(), bucket.as_json()))
+            .map(|(name, bucket_status)| (name.clone(), bucket_status.as_json()))
             .collect(),
     )
 }
@@ -210,24 +210,29 @@ mod tests {
             group_backlog_pending_since(500_000),
             group_backlog_pending_since(100_000),
         ];
-        let total = BucketReplication::from_group_backlogs(&group_backlogs, 2, 1, 1_000_000);
+        let total = BucketReplicationStatus::from_group_backlogs(&group_backlogs, 2, 1, 1_000_000);
         assert_eq!(
             (total.pending.version_count, total.oldest_pending_seconds),
             (4, 900)
         );
         assert!(!total.needs_attention() && !total.is_scanning);
         assert!(
-            BucketReplication::from_group_backlogs(&group_backlogs, 2, 1, 1_001_000)
+            BucketReplicationStatus::from_group_backlogs(&group_backlogs, 2, 1, 1_001_000)
                 .needs_attention()
         );
     }
 
     #[test]
     fn bucket_is_not_up_to_date_before_every_group_has_scanned_it() {
-        assert!(!BucketReplication::from_group_backlogs(&[], 2, 1, 0).is_up_to_date());
+        assert!(!BucketReplicationStatus::from_group_backlogs(&[], 2, 1, 0).is_up_to_date());
         assert!(
-            BucketReplication::from_group_backlogs(&[group_backlog_pending_since(0)], 1, 2, 0)
-                .is_scanning
+            BucketReplicationStatus::from_group_backlogs(
+                &[group_backlog_pending_since(0)],
+                1,
+                2,
+                0
+            )
+            .is_scanning
         );
     }
 }

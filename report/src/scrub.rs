@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 
 /// Combines the scrub progress of all nodes.
-pub fn sum(status: &ClusterStatus) -> ScrubProgress {
+pub fn total_progress(status: &ClusterStatus) -> ScrubProgress {
     let mut total = ScrubProgress {
         completed_request: u64::MAX,
         oldest_cycle_age_seconds: (!status.scrub.is_empty()).then_some(0),
@@ -45,9 +45,9 @@ pub fn to_text(total: &ScrubProgress) -> String {
     };
     let last_cycle_text = match total.oldest_cycle_age_seconds {
         None => "not every disk has been scanned yet".to_owned(),
-        Some(age) => format!(
+        Some(age_seconds) => format!(
             "every disk was fully scanned within the last {}",
-            format_age_rounded_up(age)
+            format_age_rounded_up(age_seconds)
         ),
     };
     format!(
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn last_scrub_time_is_unknown_until_a_node_reports() {
         assert_eq!(
-            sum(&ClusterStatus::default()).oldest_cycle_age_seconds,
+            total_progress(&ClusterStatus::default()).oldest_cycle_age_seconds,
             None
         );
     }

@@ -10,7 +10,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::Shape;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shapes {
+pub struct ShapesInUse {
     /// The shape of new stripes.
     pub current: Shape,
     /// The widest shape that any stored stripe may have. It determines the cluster's fault
@@ -20,7 +20,7 @@ pub struct Shapes {
     pub wider_stripe_count: Option<u64>,
 }
 
-impl Shapes {
+impl ShapesInUse {
     /// Returns the shapes, assuming that no stored stripe is wider than the current shape.
     pub fn assume_none_wider(map: &ClusterMap) -> Self {
         let current = map.shape();
@@ -49,7 +49,7 @@ impl Shapes {
         if shapes.current == Shape::FULL {
             return shapes;
         }
-        let Ok(responses) = metadata.query_all(&IndexQuery::Shapes).await else {
+        let Ok(responses) = metadata.query_all_groups(&IndexQuery::Shapes).await else {
             return Self::assume_worst_case(map);
         };
         for (_, response) in responses {
@@ -68,24 +68,24 @@ impl Shapes {
 
     /// Returns the line for `tenfour status`.
     pub fn to_text(&self, map: &ClusterMap) -> String {
-        let (shape, tolerance) = (self.current, map.intended_node_tolerance());
-        let plural_suffix = if tolerance == 1 { "" } else { "s" };
+        let (shape, node_tolerance) = (self.current, map.intended_node_tolerance());
+        let plural_suffix = if node_tolerance == 1 { "" } else { "s" };
         let older_stripes_text = match self.wider_stripe_count {
             Some(0) => String::new(),
-            Some(count) => {
-                format!("; {count} older stripes are wider, and are waiting to be restriped")
+            Some(stripe_count) => {
+                format!("; {stripe_count} older stripes are wider, and are waiting to be restriped")
             }
             None => "; the shapes of older stripes are not known yet".to_owned(),
         };
         format!(
-            "stripe shape: {shape}, to survive the loss of {tolerance} node{plural_suffix}{older_stripes_text}"
+            "stripe shape: {shape}, to survive the loss of {node_tolerance} node{plural_suffix}{older_stripes_text}"
         )
     }
 
     /// Returns the current shape and the number of wider stripes as JSON.
     pub fn as_json(&self, map: &ClusterMap) -> Value {
         json!({
-            "data_shards": self.current.data_shards(),
+            "data_shards": self.current.data_shard_count(),
             "survives_nodes": map.intended_node_tolerance(),
             "wider_stripes": self.wider_stripe_count,
         })

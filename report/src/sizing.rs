@@ -12,8 +12,8 @@ pub fn fault_tolerance_warnings(
     feature_level: Level,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
-    if tolerance.nodes == 0 {
-        let disk_tolerance_text = match tolerance.disks {
+    if tolerance.node_losses == 0 {
+        let disk_tolerance_text = match tolerance.disk_losses {
             0 => "It does not survive the loss of a disk either".to_owned(),
             1 => "It survives the loss of any 1 disk".to_owned(),
             disk_count => format!("It survives the loss of any {disk_count} disks"),

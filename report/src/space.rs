@@ -32,12 +32,14 @@ impl<'a> SpaceUsage<'a> {
     /// Sums the usage of the disks that accept shards. Excludes disks that are draining, marked out
     /// or waiting for admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
-        Self::sum_included_disks(status, |node, disk| accepts_shards(&status.map, node, disk))
+        Self::sum_included_disks(status, |node_id, disk_id| {
+            accepts_shards(&status.map, node_id, disk_id)
+        })
     }
 
     /// Sums the usage of one node's disks.
     pub fn for_node(status: &'a ClusterStatus, node_id: NodeId) -> Self {
-        Self::sum_included_disks(status, |reporting_node, _| reporting_node == node_id)
+        Self::sum_included_disks(status, |reporting_node_id, _| reporting_node_id == node_id)
     }
 
     /// Sums the disks that `is_included` selects, from the nodes' latest reports.
@@ -45,11 +47,12 @@ impl<'a> SpaceUsage<'a> {
         status: &'a ClusterStatus,
         is_included: impl Fn(NodeId, DiskId) -> bool,
     ) -> Self {
-        let reports = status.disks.iter();
-        let disks = reports.flat_map(|(node, disks)| disks.iter().map(|disk| (*node, disk)));
+        let disks_by_node = status.disks.iter();
+        let disks =
+            disks_by_node.flat_map(|(node_id, disks)| disks.iter().map(|disk| (*node_id, disk)));
         let mut usage = Self::default();
-        for (node, disk) in
-            disks.filter(|(node, disk)| disk.healthy && is_included(*node, disk.disk))
+        for (node_id, disk) in
+            disks.filter(|(node_id, disk)| disk.healthy && is_included(*node_id, disk.disk))
         {
             usage.used_bytes += disk.used_bytes;
             usage.capacity_bytes += disk.capacity_bytes;
@@ -57,7 +60,7 @@ impl<'a> SpaceUsage<'a> {
                 .fullest_disk
                 .is_none_or(|(_, fullest_disk)| fill_ratio(disk) > fill_ratio(fullest_disk))
             {
-                usage.fullest_disk = Some((node, disk));
+                usage.fullest_disk = Some((node_id, disk));
             }
         }
         usage
@@ -73,11 +76,11 @@ impl<'a> SpaceUsage<'a> {
 fn accepts_shards(map: &ClusterMap, node_id: NodeId, disk_id: DiskId) -> bool {
     map.nodes
         .get(&node_id)
-        .is_some_and(|node_id| node_id.state != NodeState::Out)
+        .is_some_and(|node| node.state != NodeState::Out)
         && map
             .disks
             .get(&disk_id)
-            .is_some_and(|disk_id| disk_id.state == DiskState::Up)
+            .is_some_and(|disk| disk.state == DiskState::Up)
 }
 
 /// The remaining capacity for object data.
@@ -92,11 +95,11 @@ pub struct FreeObjectCapacity {
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn free_object_capacity(status: &ClusterStatus) -> FreeObjectCapacity {
-    let free_bytes_of_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
+    let free_bytes_of_node_disks = |(node_id, disks): (&NodeId, &Vec<DiskStatus>)| {
         let writable_disks = disks
             .iter()
-            .filter(|disk| disk.healthy && accepts_shards(&status.map, *node, disk.disk));
-        Some(writable_disks.map(free_bytes).collect::<Vec<_>>())
+            .filter(|disk| disk.healthy && accepts_shards(&status.map, *node_id, disk.disk));
+        Some(writable_disks.map(usable_free_bytes).collect::<Vec<_>>())
             .filter(|free_bytes_by_disk| !free_bytes_by_disk.is_empty())
     };
     let shape = status.map.shape();
@@ -117,7 +120,7 @@ pub fn free_object_capacity(status: &ClusterStatus) -> FreeObjectCapacity {
 
 /// Returns a disk's free bytes, minus the space that is expected to be wasted at the ends of
 /// segment files.
-fn free_bytes(disk: &DiskStatus) -> u64 {
+fn usable_free_bytes(disk: &DiskStatus) -> u64 {
     let unusable_bytes = disk.capacity_bytes / UNUSABLE_FRACTION_DIVISOR;
     disk.capacity_bytes
         .saturating_sub(disk.used_bytes)
@@ -140,7 +143,7 @@ fn used_fraction(used_bytes: u64, capacity_bytes: u64) -> f64 {
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let usage = SpaceUsage::for_cluster(status);
-    let (Some(used_percent), Some((node, disk))) = (usage.used_percent(), usage.fullest_disk)
+    let (Some(used_percent), Some((node_id, disk))) = (usage.used_percent(), usage.fullest_disk)
     else {
         return "space: no disk in service has reported yet".to_owned();
     };
@@ -162,7 +165,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
         }
     };
     format!(
-        "space: {used_percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node}: {:.1} %",
+        "space: {used_percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node_id}: {:.1} %",
         ByteSize(usage.capacity_bytes),
         disk.disk,
         fill_ratio(disk) * 100.0
@@ -200,13 +203,13 @@ mod tests {
             capacity_bytes: capacity_gib * gib,
             flushes: 0,
         };
-        let node = |state| Node {
+        let make_node = |state| Node {
             state,
             rack: "r".to_owned(),
             endpoints: Vec::new(),
         };
-        let disk = |node, state| Disk {
-            node: NodeId(node),
+        let make_disk = |node_number, state| Disk {
+            node: NodeId(node_number),
             weight: 1,
             state,
         };
@@ -216,14 +219,14 @@ mod tests {
                 (2, NodeState::Down),
                 (3, NodeState::Out),
             ]
-            .map(|(id, state)| (NodeId(id), node(state)))
+            .map(|(id, state)| (NodeId(id), make_node(state)))
             .into(),
             disks: [
-                (1, disk(1, DiskState::Up)),
-                (2, disk(1, DiskState::Up)),
-                (3, disk(2, DiskState::Up)),
-                (4, disk(2, DiskState::Draining)),
-                (5, disk(3, DiskState::Up)),
+                (1, make_disk(1, DiskState::Up)),
+                (2, make_disk(1, DiskState::Up)),
+                (3, make_disk(2, DiskState::Up)),
+                (4, make_disk(2, DiskState::Draining)),
+                (5, make_disk(3, DiskState::Up)),
             ]
             .map(|(id, disk)| (DiskId(id), disk))
             .into(),
@@ -262,7 +265,7 @@ mod tests {
     fn free_space_on_too_few_disks_is_unusable() {
         let mut map = ClusterMap::default();
         let status_with_usage = |map: &ClusterMap, used_mib_by_node: [u64; 14]| {
-            let disk = |(id, used_mib): (u32, u64)| DiskStatus {
+            let make_disk_status = |(id, used_mib): (u32, u64)| DiskStatus {
                 disk: DiskId(id),
                 healthy: true,
                 shards: 1,
@@ -270,12 +273,12 @@ mod tests {
                 capacity_bytes: if id <= 11 { 640 << 20 } else { 3 << 30 },
                 flushes: 0,
             };
-            let reports = (1..)
+            let disks_by_node = (1..)
                 .zip(used_mib_by_node)
-                .map(|node_usage| (NodeId(node_usage.0), vec![disk(node_usage)]));
+                .map(|node_usage| (NodeId(node_usage.0), vec![make_disk_status(node_usage)]));
             ClusterStatus {
                 map: Arc::new(map.clone()),
-                disks: reports.collect(),
+                disks: disks_by_node.collect(),
                 ..ClusterStatus::default()
             }
         };
@@ -295,13 +298,13 @@ mod tests {
                 },
             );
         }
-        let space_of_empty_cluster = free_object_capacity(&status_with_usage(&map, [0; 14]));
+        let empty_cluster_capacity = free_object_capacity(&status_with_usage(&map, [0; 14]));
         assert_eq!(
             (
-                space_of_empty_cluster.total_bytes >> 20,
-                space_of_empty_cluster.full_tolerance_bytes_left
+                empty_cluster_capacity.total_bytes >> 20,
+                empty_cluster_capacity.full_tolerance_bytes_left
             ),
-            (6300, space_of_empty_cluster.total_bytes),
+            (6300, empty_cluster_capacity.total_bytes),
             "an empty cluster should have nearly 640 MiB for each of the ten data shards"
         );
         let full_status = status_with_usage(&map, [635; 14]);
@@ -318,7 +321,7 @@ mod tests {
             to_text(&full_status)
         );
         let used_mib_with_five_full_disks =
-            std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
+            std::array::from_fn(|node_index| if node_index < 5 { 635 } else { 0 });
         let text = to_text(&status_with_usage(&map, used_mib_with_five_full_disks));
         assert!(
             text.contains("of objects, 0B of it at full width"),

@@ -12,22 +12,22 @@ use tenfour_types::{BucketId, MetaGroupId};
 
 /// Returns the split in progress, if any, and the object count above which a group is split
 /// automatically. Returns defaults if the cluster's feature level does not support splits.
-pub async fn fetch(metadata: &Metadata) -> Result<SplitStatus, ReportError> {
+pub async fn fetch_split_status(metadata: &Metadata) -> Result<SplitStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
-        Ok(ClusterResponse::Splits(splits)) => Ok(splits),
+        Ok(ClusterResponse::Splits(split_status)) => Ok(split_status),
         Ok(_) | Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(SplitStatus::default()),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Returns the line for `tenfour status`, if a split is in progress.
-pub fn to_text(splits: &SplitStatus) -> Option<String> {
+pub fn to_text(split_status: &SplitStatus) -> Option<String> {
     let Split {
         parent,
         child,
         phase,
         replicas_with_copy,
-    } = splits.current.as_ref()?;
+    } = split_status.current_split.as_ref()?;
     let progress_text = match phase {
         SplitPhase::Copying => format!(
             "{} replicas have copied its tables",
@@ -49,8 +49,8 @@ pub fn to_text(splits: &SplitStatus) -> Option<String> {
 }
 
 /// Returns the split in progress and the split threshold as JSON.
-pub fn as_json(splits: &SplitStatus) -> Value {
-    let split_json = splits.current.as_ref().map(|split| {
+pub fn as_json(split_status: &SplitStatus) -> Value {
+    let split_json = split_status.current_split.as_ref().map(|split| {
         let phase = match split.phase {
             SplitPhase::Copying => "copying",
             SplitPhase::Bootstrapping => "founding",
@@ -58,12 +58,14 @@ pub fn as_json(splits: &SplitStatus) -> Value {
         };
         json!({ "parent": split.parent.0, "child": split.child.0, "phase": phase, "copied": split.replicas_with_copy })
     });
-    json!({ "current": split_json, "objects_max": splits.objects_max })
+    json!({ "current": split_json, "objects_max": split_status.objects_max })
 }
 
 /// Returns each metadata group's object count. Returns an empty map while any group is still
 /// counting its existing objects for the first time.
-pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
+pub async fn fetch_object_counts(
+    metadata: &Metadata,
+) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let bucket_ids: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
     let mut object_counts: BTreeMap<MetaGroupId, u64> = metadata
@@ -73,16 +75,18 @@ pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, 
         .collect();
     for bucket_batch in bucket_ids.chunks(USAGE_BUCKETS_MAX) {
         for (group, response) in metadata
-            .query_all(&IndexQuery::Usage {
+            .query_all_groups(&IndexQuery::Usage {
                 buckets: bucket_batch.to_vec(),
             })
             .await?
         {
-            let IndexResponse::Usage(Some(usage)) = response.response else {
+            let IndexResponse::Usage(Some(bucket_usages)) = response.response else {
                 return Ok(BTreeMap::new());
             };
-            *object_counts.entry(group).or_default() +=
-                usage.iter().map(|usage| usage.used.objects).sum::<u64>();
+            *object_counts.entry(group).or_default() += bucket_usages
+                .iter()
+                .map(|bucket_usage| bucket_usage.used.objects)
+                .sum::<u64>();
         }
     }
     Ok(object_counts)
@@ -102,17 +106,17 @@ mod tests {
             phase: SplitPhase::Copying,
             replicas_with_copy,
         });
-        let splits = SplitStatus {
-            current: current_split,
+        let split_status = SplitStatus {
+            current_split,
             objects_max: Some(5),
         };
         assert_eq!(
-            to_text(&splits).unwrap(),
+            to_text(&split_status).unwrap(),
             format!("metadata group {parent} is being split: 2 replicas have copied its tables")
         );
         let expected = json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
         assert_eq!(
-            as_json(&splits),
+            as_json(&split_status),
             json!({ "current": expected, "objects_max": 5 })
         );
     }

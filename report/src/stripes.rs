@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// Rows per query. This is the maximum that one response may hold. A full response is at most about
 /// 1.5 MB, well within the message limit of 4 MiB.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
-/// Time after which `stored_bytes` stops scanning and returns a partial sum.
+/// Time after which `fetch_stored_bytes` stops scanning and returns a partial sum.
 const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
@@ -26,7 +26,7 @@ pub async fn fetch_all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, Re
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
         let mut cursor = None;
-        while let Some(page) = fetch_page(
+        while let Some(page) = fetch_stripe_page(
             metadata,
             group,
             IndexQuery::Stripes {
@@ -52,12 +52,12 @@ pub async fn fetch_all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, Re
 }
 
 /// Returns the bytes that all stripes take on disk, or a partial sum on timeout.
-pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
+pub async fn fetch_stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     let mut total_bytes = 0;
     let deadline = Instant::now() + STORED_BYTES_SCAN_TIMEOUT.scaled();
     for group in metadata.index_groups() {
         let mut cursor = None;
-        while let Some(rows) = fetch_page(
+        while let Some(rows) = fetch_stripe_page(
             metadata,
             group,
             IndexQuery::Stripes {
@@ -83,10 +83,10 @@ pub async fn count_misplaced_shards(
     disk_ids: &[DiskId],
 ) -> Result<usize, ReportError> {
     loop {
-        let (mut count, groups) = (0, metadata.index_groups());
+        let (mut shard_count, groups) = (0, metadata.index_groups());
         for group in &groups {
             let mut cursor = None;
-            while let Some(rows) = fetch_page(
+            while let Some(rows) = fetch_stripe_page(
                 metadata,
                 *group,
                 IndexQuery::StripesWithOverrides {
@@ -98,21 +98,21 @@ pub async fn count_misplaced_shards(
             {
                 cursor = rows.last().map(|row| row.id);
                 let misplaced_shards = rows.iter().flat_map(|row| &row.overrides);
-                count += misplaced_shards
-                    .filter(|entry| disk_ids.contains(&entry.disk))
+                shard_count += misplaced_shards
+                    .filter(|shard_override| disk_ids.contains(&shard_override.disk))
                     .count();
             }
         }
         // Retry if a metadata group was split during the scan, since the scan may have missed the
         // rows that moved to the new group.
         if metadata.index_groups() == groups {
-            return Ok(count);
+            return Ok(shard_count);
         }
     }
 }
 
 /// Runs a query for stripe rows. Returns `None` for an empty page.
-pub async fn fetch_page(
+pub async fn fetch_stripe_page(
     metadata: &Metadata,
     group: MetaGroupId,
     query: IndexQuery,
@@ -125,7 +125,7 @@ pub async fn fetch_page(
 
 /// Whether a metadata group serves a linearizable read within `response_timeout`. Such a read
 /// requires a working leader and a majority of the replicas.
-pub(crate) async fn is_responsive(
+pub(crate) async fn is_group_responsive(
     metadata: &Metadata,
     group: MetaGroupId,
     response_timeout: Duration,
@@ -240,8 +240,11 @@ impl StripeRedundancy {
         for group in metadata_groups {
             let mut cursor = None;
             loop {
-                let Ok(Ok(rows)) =
-                    timeout_at(deadline, fetch_page(metadata, *group, build_query(cursor))).await
+                let Ok(Ok(rows)) = timeout_at(
+                    deadline,
+                    fetch_stripe_page(metadata, *group, build_query(cursor)),
+                )
+                .await
                 else {
                     return redundancy;
                 };
@@ -284,9 +287,16 @@ pub fn to_text(redundancy: &StripeRedundancy) -> String {
         redundancy.worst_tolerance,
     ) {
         (0, ..) => String::new(),
-        (_, 0, Some(Tolerance { nodes, disks })) => {
+        (
+            _,
+            0,
+            Some(Tolerance {
+                node_losses,
+                disk_losses,
+            }),
+        ) => {
             format!(
-                "; the least redundant stripe can survive the loss of {nodes} more nodes or {disks} more disks"
+                "; the least redundant stripe can survive the loss of {node_losses} more nodes or {disk_losses} more disks"
             )
         }
         (_, unreadable_count, _) => format!("; {unreadable_count} of them cannot be read now"),
@@ -308,27 +318,31 @@ mod tests {
 
     #[test]
     fn degraded_stripes_are_reported_with_tolerance() {
-        let redundancy = |degraded_count, unreadable_count, worst_node_tolerance: Option<usize>| {
-            StripeRedundancy {
-                scanned_count: Some(9),
-                degraded_count,
-                unreadable_count,
-                worst_tolerance: worst_node_tolerance.map(|nodes| Tolerance { nodes, disks: 2 }),
-                has_scanned_all_misplaced: true,
-                has_exact_counts: true,
-            }
-        };
+        let make_redundancy =
+            |degraded_count, unreadable_count, worst_node_tolerance: Option<usize>| {
+                StripeRedundancy {
+                    scanned_count: Some(9),
+                    degraded_count,
+                    unreadable_count,
+                    worst_tolerance: worst_node_tolerance.map(|node_losses| Tolerance {
+                        node_losses,
+                        disk_losses: 2,
+                    }),
+                    has_scanned_all_misplaced: true,
+                    has_exact_counts: true,
+                }
+            };
         assert_eq!(
-            to_text(&redundancy(0, 0, None)),
+            to_text(&make_redundancy(0, 0, None)),
             "stripes below full width: 0 of 9"
         );
-        let text = to_text(&redundancy(4, 0, Some(1)));
+        let text = to_text(&make_redundancy(4, 0, Some(1)));
         assert_eq!(
             text,
             "stripes below full width: 4 of 9; the least redundant stripe can survive the loss of 1 more nodes or 2 \
              more disks"
         );
-        let text = to_text(&redundancy(4, 3, Some(0)));
+        let text = to_text(&make_redundancy(4, 3, Some(0)));
         assert_eq!(
             text,
             "stripes below full width: 4 of 9; 3 of them cannot be read now"
@@ -336,7 +350,7 @@ mod tests {
         let partial_result = StripeRedundancy {
             scanned_count: None,
             has_exact_counts: false,
-            ..redundancy(0, 0, None)
+            ..make_redundancy(0, 0, None)
         };
         assert!(to_text(&partial_result).ends_with("(not all stripes were counted)"));
     }

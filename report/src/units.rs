@@ -29,7 +29,7 @@ pub enum UnitError {
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    pub const fn mib(count: u64) -> Self {
+    pub const fn from_mib(count: u64) -> Self {
         Self(count << 20)
     }
     /// Converts to `usize`, saturating.
@@ -66,8 +66,8 @@ impl FromStr for ByteSize {
         let parse_error = || UnitError::Size(text.to_owned());
         let (number_text, unit) = split_number_and_unit(text);
         let unit_bytes = bytes_per_unit(&unit).ok_or_else(parse_error)?;
-        let number_text: f64 = number_text.parse().map_err(|_| parse_error())?;
-        let bytes = number_text * unit_bytes as f64;
+        let number: f64 = number_text.parse().map_err(|_| parse_error())?;
+        let bytes = number * unit_bytes as f64;
         // Round to the nearest byte if the unit is a power of 1000. For example, 8.2 has no exact
         // floating-point value, so truncating `8.2MB` would lose a byte.
         let bytes = if unit_bytes.is_power_of_two() {
@@ -87,7 +87,7 @@ impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, unit_bytes) = SIZE_UNITS
             .iter()
-            .find(|(_, factor)| self.0 >= *factor)
+            .find(|(_, unit_bytes)| self.0 >= *unit_bytes)
             .unwrap_or(&("B", 1));
         if self.0.is_multiple_of(*unit_bytes) {
             write!(f, "{}{unit}", self.0 / unit_bytes)
@@ -164,7 +164,7 @@ impl FromStr for Period {
         let duration_ms = number_text
             .parse::<u64>()
             .ok()
-            .and_then(|number_text| number_text.checked_mul(unit_ms));
+            .and_then(|number| number.checked_mul(unit_ms));
         duration_ms
             .map(|duration_ms| Self(Duration::from_millis(duration_ms)))
             .ok_or_else(parse_error)
@@ -287,6 +287,6 @@ mod tests {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
         assert_eq!(ByteSize(3 << 29).to_string(), "1.5GiB");
-        assert_eq!(ByteSize::mib(64).to_string(), "64MiB");
+        assert_eq!(ByteSize::from_mib(64).to_string(), "64MiB");
     }
 }

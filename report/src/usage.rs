@@ -20,7 +20,7 @@ pub struct BucketUsageReport {
 /// Returns the usage of all buckets, sorted by name. If `name_filter` is given, returns only that
 /// bucket. Returns `None` until the metadata service has finished its initial count of existing
 /// objects.
-pub async fn fetch(
+pub async fn fetch_reports(
     metadata: &Metadata,
     config: &Arc<Config>,
     name_filter: Option<&BucketName>,
@@ -32,7 +32,7 @@ pub async fn fetch(
     fetch_for_buckets(metadata, config, buckets.collect()).await
 }
 
-/// Like `fetch`, for up to `limit` buckets whose names sort after `start_after`.
+/// Like `fetch_reports`, for up to `limit` buckets whose names sort after `start_after`.
 pub async fn fetch_page(
     metadata: &Metadata,
     config: &Config,

@@ -1,4 +1,4 @@
-//! Turns the collected [`Health`] of a cluster into a verdict. Each health check may produce a
+//! Turns the collected [`ClusterHealth`] of a cluster into a verdict. Each health check may produce a
 //! *finding*, which is a severity and a message. The worst finding gives the verdict its severity
 //! and its one-sentence summary.
 
@@ -6,7 +6,7 @@ use crate::disks::describe_offline_disks;
 use crate::gateways::{GatewayLease, describe_silent_gateways, gateway_leases};
 use crate::health::node_state_label;
 use crate::imports::ImportStatus;
-use crate::model::Health;
+use crate::model::ClusterHealth;
 use crate::rebalancing::describe_nodes_awaiting_admission;
 use crate::space::{SpaceUsage, free_object_capacity};
 use crate::units::format_remaining;
@@ -22,7 +22,7 @@ const CRITICAL_SPACE_PERCENT: u64 = 10;
 
 /// Severity of a finding. The numbers are the values of the metric `tenfour_health_state`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum State {
+pub enum Severity {
     /// No action is needed.
     Ok = 0,
     /// Needs attention within days.
@@ -32,7 +32,7 @@ pub enum State {
     Critical = 2,
 }
 
-impl State {
+impl Severity {
     /// Returns the machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
@@ -43,13 +43,13 @@ impl State {
     }
 }
 
-type Finding = (State, String);
+type Finding = (Severity, String);
 
 /// The outcome of all health checks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
     /// The severity of the worst finding.
-    pub worst_severity: State,
+    pub worst_severity: Severity,
     /// The text of the worst finding.
     pub summary: String,
     /// The texts of the findings other than `summary`, worst first.
@@ -60,8 +60,8 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    pub fn new(health: &Health) -> Self {
-        let checks: [fn(&Health) -> Option<Finding>; _] = [
+    pub fn new(health: &ClusterHealth) -> Self {
+        let checks: [fn(&ClusterHealth) -> Option<Finding>; _] = [
             check_metadata,
             check_space,
             check_gateways,
@@ -78,7 +78,8 @@ impl Verdict {
             .iter()
             .filter_map(ImportStatus::describe_problem);
         findings.extend(
-            import_problems.map(|problem| (State::Warning, format!("{}.", capitalize(&problem)))),
+            import_problems
+                .map(|problem| (Severity::Warning, format!("{}.", capitalize(&problem)))),
         );
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
         findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
@@ -86,7 +87,7 @@ impl Verdict {
         let (status, map) = (&health.status, &health.status.map);
         let disk_lines = describe_offline_disks(status)
             .into_iter()
-            .map(|disk| format!("disk out of service: {disk}"));
+            .map(|disk_description| format!("disk out of service: {disk_description}"));
         let details = disk_lines
             .chain(describe_nodes_marked_out(map))
             .chain(describe_nodes_awaiting_admission(map));
@@ -153,8 +154,8 @@ fn describe_nodes_marked_out(map: &ClusterMap) -> Vec<String> {
         .collect()
 }
 
-fn check_nodes(health: &Health) -> Finding {
-    let Health {
+fn check_nodes(health: &ClusterHealth) -> Finding {
+    let ClusterHealth {
         status,
         effective_map,
         tolerance,
@@ -164,7 +165,7 @@ fn check_nodes(health: &Health) -> Finding {
     if map.groups.is_empty() {
         let text = "No placement groups exist yet: once all nodes have registered, create them with \
              `tenfour admin lay-groups`.";
-        return (State::Warning, text.to_owned());
+        return (Severity::Warning, text.to_owned());
     }
     let is_active_node =
         |id: &NodeId| !matches!(node_state_label(map, *id), "waiting" | "empty" | "out");
@@ -184,17 +185,21 @@ fn check_nodes(health: &Health) -> Finding {
     let are_all_in_service =
         down_node_ids.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
     let severity = match tolerance {
-        None => State::Critical,
-        Some(Tolerance { nodes: 0, .. }) if planned_tolerance.nodes > 0 => State::Critical,
-        Some(Tolerance { disks: 0, .. }) if planned_tolerance.disks > 0 || !are_all_in_service => {
-            State::Critical
+        None => Severity::Critical,
+        Some(Tolerance { node_losses: 0, .. }) if planned_tolerance.node_losses > 0 => {
+            Severity::Critical
+        }
+        Some(Tolerance { disk_losses: 0, .. })
+            if planned_tolerance.disk_losses > 0 || !are_all_in_service =>
+        {
+            Severity::Critical
         }
         Some(current_tolerance)
             if !are_all_in_service || !current_tolerance.is_at_least(planned_tolerance) =>
         {
-            State::Warning
+            Severity::Warning
         }
-        Some(_) => State::Ok,
+        Some(_) => Severity::Ok,
     };
     let active_node_count = active_node_ids.len();
     let availability_text = match (&down_node_ids[..], offline_disk_count, &out_node_ids[..]) {
@@ -230,10 +235,10 @@ fn check_nodes(health: &Health) -> Finding {
     };
     let repair_text = match (
         severity,
-        repair::sum(status).shards_left,
+        repair::total_progress(status).shards_left,
         repair::seconds_left(status),
     ) {
-        (State::Ok, ..) | (_, 0, _) => String::new(),
+        (Severity::Ok, ..) | (_, 0, _) => String::new(),
         (_, _, Some(seconds)) => format!(
             "; repair will finish in about {}",
             format_remaining(seconds)
@@ -258,8 +263,8 @@ fn describe_tolerance(
             if count == 1 { "" } else { "s" }
         )
     };
-    match (current_tolerance.nodes, current_tolerance.disks) {
-        (0, 0) if are_all_in_service && planned_tolerance.disks == 0 => {
+    match (current_tolerance.node_losses, current_tolerance.disk_losses) {
+        (0, 0) if are_all_in_service && planned_tolerance.disk_losses == 0 => {
             "the cluster cannot tolerate a node or disk failure".to_owned()
         }
         (0, 0) => "the cluster cannot tolerate another node or disk failure".to_owned(),
@@ -278,7 +283,7 @@ fn describe_tolerance(
     }
 }
 
-fn check_metadata(health: &Health) -> Option<Finding> {
+fn check_metadata(health: &ClusterHealth) -> Option<Finding> {
     let unreachable_replicas_text = join_with_commas(&health.metadata_status.unreachable_addresses);
     Some(
         match (
@@ -288,12 +293,12 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             (None, _) => {
                 let text =
                     "A metadata group has no majority of its replicas: start those that are down.";
-                (State::Critical, text.to_owned())
+                (Severity::Critical, text.to_owned())
             }
             _ if !health.unavailable_groups.is_empty() => {
                 let groups_text = join_with_commas(&health.unavailable_groups);
                 (
-                    State::Critical,
+                    Severity::Critical,
                     format!(
                         "Metadata groups are not responding ({groups_text}): requests for their \
                          objects fail."
@@ -301,38 +306,38 @@ fn check_metadata(health: &Health) -> Option<Finding> {
                 )
             }
             (Some(0), false) => (
-                State::Critical,
+                Severity::Critical,
                 format!(
                     "The cluster cannot tolerate another metadata replica failure: \
                      {unreachable_replicas_text} is not responding."
                 ),
             ),
             (Some(0), true) if health.are_all_replicas_up_to_date() => (
-                State::Warning,
+                Severity::Warning,
                 "The cluster cannot tolerate a metadata replica failure: it has fewer than three \
                  replicas."
                     .to_owned(),
             ),
             (Some(0), true) => (
-                State::Warning,
+                Severity::Warning,
                 "The cluster cannot tolerate a metadata replica failure: a replica is still \
                  catching up."
                     .to_owned(),
             ),
             (Some(_), false) => (
-                State::Warning,
+                Severity::Warning,
                 format!("A metadata replica is not responding: {unreachable_replicas_text}."),
             ),
             (Some(_), true) if health.are_all_replicas_up_to_date() => return None,
             (Some(_), true) => (
-                State::Warning,
+                Severity::Warning,
                 "A metadata replica is catching up.".to_owned(),
             ),
         },
     )
 }
 
-fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
+fn check_space(ClusterHealth { status, .. }: &ClusterHealth) -> Option<Finding> {
     let usage = SpaceUsage::for_cluster(status);
     usage.fullest_disk?;
     let free_capacity = free_object_capacity(status);
@@ -343,13 +348,13 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let free_percent_text = || format!("{free_percent} % of the capacity for objects is free");
     let (severity, text) = match free_percent {
         _ if free_capacity.total_bytes == 0 => (
-            State::Critical,
+            Severity::Critical,
             "There is no space for objects, so PUTs are rejected".to_owned(),
         ),
-        ..CRITICAL_SPACE_PERCENT => (State::Critical, free_percent_text()),
-        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, free_percent_text()),
+        ..CRITICAL_SPACE_PERCENT => (Severity::Critical, free_percent_text()),
+        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (Severity::Warning, free_percent_text()),
         _ if free_capacity.full_tolerance_bytes_left == 0 => (
-            State::Warning,
+            Severity::Warning,
             "Some disks are full, so new objects survive fewer node or disk failures".to_owned(),
         ),
         _ => return None,
@@ -360,21 +365,21 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     ))
 }
 
-fn check_gateways(health: &Health) -> Option<Finding> {
+fn check_gateways(health: &ClusterHealth) -> Option<Finding> {
     let (silent_leases, live_leases): (Vec<_>, Vec<_>) =
         gateway_leases(&health.status).partition(GatewayLease::is_silent);
     let (severity, text) = match (silent_leases.len(), live_leases.len()) {
         (0, 0) => (
-            State::Warning,
+            Severity::Warning,
             "No gateway is running, so no requests are served.".to_owned(),
         ),
         (0, _) => return None,
         (_, 0) => (
-            State::Critical,
+            Severity::Critical,
             "No gateway is responding, so no requests are served.".to_owned(),
         ),
         (silent_count, live_count) => (
-            State::Warning,
+            Severity::Warning,
             format!(
                 "{silent_count} of {} gateways are not responding.",
                 silent_count + live_count
@@ -385,45 +390,45 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 }
 
 /// Reports conditions under which the reported fault tolerance may be too high.
-fn check_stripe_redundancy(health: &Health) -> Option<Finding> {
-    if !health.stripes.has_scanned_all_misplaced {
+fn check_stripe_redundancy(health: &ClusterHealth) -> Option<Finding> {
+    if !health.stripe_redundancy.has_scanned_all_misplaced {
         let text = "Not all stripes could be checked in time, so the cluster may tolerate fewer failures \
              than reported.";
-        return Some((State::Warning, text.to_owned()));
+        return Some((Severity::Warning, text.to_owned()));
     }
     // Report `shards_left` only while all stripes and placement groups are healthy. The count then
     // covers only missing or damaged shards. At other times it also includes intact shards that are
     // being moved to another disk.
-    let is_no_shard_moving = health.stripes.degraded_count == 0
+    let is_no_shard_moving = health.stripe_redundancy.degraded_count == 0
         && health.effective_map.healthy_group_count() == health.effective_map.groups.len();
-    let shards_left = repair::sum(&health.status).shards_left;
+    let shards_left = repair::total_progress(&health.status).shards_left;
     let text = format!(
         "{shards_left} missing or damaged shards are being rebuilt; until that finishes, the \
          affected objects have reduced redundancy."
     );
-    (is_no_shard_moving && shards_left > 0).then_some((State::Warning, text))
+    (is_no_shard_moving && shards_left > 0).then_some((Severity::Warning, text))
 }
 
 /// Reports stored stripes that are wider (have more data shards) than new stripes. They may not
 /// survive the intended number of node losses.
-fn check_stripe_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
-    let shape = shapes.current;
+fn check_stripe_shapes(ClusterHealth { shapes, .. }: &ClusterHealth) -> Option<Finding> {
+    let current_shape = shapes.current;
     let text = match shapes.wider_stripe_count {
         Some(0) => return None,
-        Some(count) => format!(
-            "{count} stripes have more data shards than the cluster's {shape} layout, so they \
+        Some(stripe_count) => format!(
+            "{stripe_count} stripes have more data shards than the cluster's {current_shape} layout, so they \
              tolerate fewer node failures until they are restriped: see `tenfour admin stripes \
              --help`."
         ),
         None => format!(
             "The cluster is still counting its stripes by shape (data + parity shards); some may \
-             be wider than {shape}, and survive fewer node losses."
+             be wider than {current_shape}, and survive fewer node losses."
         ),
     };
-    Some((State::Warning, text))
+    Some((Severity::Warning, text))
 }
 
-fn check_garbage_collection(health: &Health) -> Option<Finding> {
+fn check_garbage_collection(health: &ClusterHealth) -> Option<Finding> {
     let text = "Garbage collection is suspended: if the metadata's current state is correct, run \
          `tenfour admin collect resume`.";
     health
@@ -431,36 +436,36 @@ fn check_garbage_collection(health: &Health) -> Option<Finding> {
         .gc
         .values()
         .any(|progress| progress.disks_suspended > 0)
-        .then(|| (State::Warning, text.to_owned()))
+        .then(|| (Severity::Warning, text.to_owned()))
 }
 
-fn check_events(health: &Health) -> Option<Finding> {
+fn check_events(health: &ClusterHealth) -> Option<Finding> {
     let is_any_target_failing = health
         .event_backlogs
         .values()
         .any(|backlog| !backlog.error.is_empty());
     is_any_target_failing.then(|| {
         (
-            State::Warning,
+            Severity::Warning,
             "A bucket notification target is not accepting events.".to_owned(),
         )
     })
 }
 
-fn check_replication(health: &Health) -> Option<Finding> {
+fn check_replication(health: &ClusterHealth) -> Option<Finding> {
     let text = match &health.replication {
         // If a metadata group is unavailable, `check_metadata` already reports that cause.
         None if health.unavailable_groups.is_empty() => "The replication queues could not be read.",
         Some(buckets)
             if buckets
                 .values()
-                .any(replication::BucketReplication::needs_attention) =>
+                .any(replication::BucketReplicationStatus::needs_attention) =>
         {
             "Replication is failing or late; see `tenfour admin replication status`."
         }
         _ => return None,
     };
-    Some((State::Warning, text.to_owned()))
+    Some((Severity::Warning, text.to_owned()))
 }
 
 #[cfg(test)]
@@ -495,9 +500,9 @@ mod tests {
         };
         let map = Arc::make_mut(&mut status.map);
         for id in 1..=disk_count {
-            let (node_id, disk_id) = (NodeId((id - 1) % node_count + 1), DiskId(id));
+            let (node, disk) = (NodeId((id - 1) % node_count + 1), DiskId(id));
             map.nodes.insert(
-                node_id,
+                node,
                 Node {
                     endpoints: Vec::new(),
                     rack: "r".to_owned(),
@@ -505,22 +510,22 @@ mod tests {
                 },
             );
             map.disks.insert(
-                disk_id,
+                disk,
                 Disk {
-                    node: node_id,
+                    node,
                     weight: 1,
                     state: DiskState::Up,
                 },
             );
             let disk_status = DiskStatus {
-                disk: disk_id,
+                disk,
                 healthy: true,
                 shards: 1,
                 used_bytes: used_bytes_per_disk,
                 capacity_bytes: 100 * GIB,
                 flushes: 0,
             };
-            status.disks.entry(node_id).or_default().push(disk_status);
+            status.disks.entry(node).or_default().push(disk_status);
         }
         map.groups = plan(map, 4);
         status
@@ -538,11 +543,11 @@ mod tests {
         status
     }
 
-    fn first_disk(status: &mut ClusterStatus) -> &mut DiskStatus {
+    fn first_disk_mut(status: &mut ClusterStatus) -> &mut DiskStatus {
         &mut status.disks.get_mut(&NodeId(1)).unwrap()[0]
     }
 
-    fn metadata_status_with(reachable_count: u64) -> MetadataStatus {
+    fn metadata_status_with(reachable_replica_count: u64) -> MetadataStatus {
         let group_status = GroupStatus {
             group: MetaGroupId(0),
             leader_id: Some(1),
@@ -563,24 +568,24 @@ mod tests {
                 },
             )
         };
-        let unreachable_addresses = (reachable_count + 1..=3)
+        let unreachable_addresses = (reachable_replica_count + 1..=3)
             .map(|replica_id| ([127, 0, 0, 1], replica_id as u16).into())
             .collect();
         MetadataStatus {
-            replicas: (1..=reachable_count).map(replica_status).collect(),
+            replicas: (1..=reachable_replica_count).map(replica_status).collect(),
             unreachable_addresses,
         }
     }
 
-    fn health_from_status(status: ClusterStatus) -> Health {
-        Health::new(
+    fn health_from_status(status: ClusterStatus) -> ClusterHealth {
+        ClusterHealth::new(
             reconcile_disk_health(status),
             BTreeSet::new(),
             metadata_status_with(3),
         )
     }
 
-    fn severity_and_summary(status: ClusterStatus) -> (State, String) {
+    fn severity_and_summary(status: ClusterStatus) -> (Severity, String) {
         let verdict = Verdict::new(&health_from_status(status));
         (verdict.worst_severity, verdict.summary)
     }
@@ -591,36 +596,36 @@ mod tests {
         let map = Arc::make_mut(&mut status.map);
         map.target_node_tolerance = 1;
         map.groups = plan(map, 4);
-        let shapes_not_counted = crate::shapes::Shapes::assume_worst_case(map);
-        let shapes_with_wider_stripes = crate::shapes::Shapes {
+        let shapes_not_counted = crate::shapes::ShapesInUse::assume_worst_case(map);
+        let shapes_with_wider_stripes = crate::shapes::ShapesInUse {
             wider_stripe_count: Some(7),
             ..shapes_not_counted
         };
-        let severity_and_node_tolerance = |health: Health| {
+        let severity_and_node_tolerance = |health: ClusterHealth| {
             (
                 Verdict::new(&health).worst_severity,
-                health.tolerance.map(|tolerance| tolerance.nodes),
+                health.tolerance.map(|tolerance| tolerance.node_losses),
             )
         };
         let status_with_one_node_down = with_nodes_in_state(status.clone(), 1, NodeState::Down);
         assert_eq!(
             severity_and_node_tolerance(health_from_status(status.clone())),
-            (State::Ok, Some(1))
+            (Severity::Ok, Some(1))
         );
         assert_eq!(
             severity_and_node_tolerance(health_from_status(status_with_one_node_down.clone())),
-            (State::Critical, Some(0))
+            (Severity::Critical, Some(0))
         );
         for shapes in [shapes_not_counted, shapes_with_wider_stripes] {
             assert_eq!(
                 severity_and_node_tolerance(health_from_status(status.clone()).with_shapes(shapes)),
-                (State::Warning, Some(0))
+                (Severity::Warning, Some(0))
             );
             assert_eq!(
                 severity_and_node_tolerance(
                     health_from_status(status_with_one_node_down.clone()).with_shapes(shapes)
                 ),
-                (State::Critical, None)
+                (Severity::Critical, None)
             );
         }
     }
@@ -637,14 +642,14 @@ mod tests {
         assert_eq!(
             verdict_with_nodes_down(0),
             (
-                State::Ok,
+                Severity::Ok,
                 "All 14 nodes are up; the cluster can tolerate losing any 4.".into()
             )
         );
         assert_eq!(
             verdict_with_nodes_down(1),
             (
-                State::Warning,
+                Severity::Warning,
                 "Of 14 nodes, n1 is not responding; the cluster can tolerate losing any 3 more."
                     .into()
             )
@@ -653,10 +658,10 @@ mod tests {
              another node or disk failure.";
         assert_eq!(
             verdict_with_nodes_down(4),
-            (State::Critical, expected.into())
+            (Severity::Critical, expected.into())
         );
         assert!(
-            matches!(verdict_with_nodes_down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
+            matches!(verdict_with_nodes_down(5), (Severity::Critical, text) if text.contains("some objects cannot be read"))
         );
         assert!(
             severity_and_summary(ClusterStatus::default())
@@ -667,7 +672,7 @@ mod tests {
 
     #[test]
     fn summary_gives_disk_tolerance_if_it_differs_from_node_tolerance() {
-        let ok_verdict = |text: &str| (State::Ok, text.to_owned());
+        let ok_verdict = |text: &str| (Severity::Ok, text.to_owned());
         assert_eq!(
             severity_and_summary(cluster_status_with(1, 4, GIB)),
             ok_verdict(
@@ -685,8 +690,11 @@ mod tests {
             )
         );
         let mut single_host_status = cluster_status_with(1, 4, GIB);
-        first_disk(&mut single_host_status).healthy = false;
-        assert_eq!(severity_and_summary(single_host_status).0, State::Critical);
+        first_disk_mut(&mut single_host_status).healthy = false;
+        assert_eq!(
+            severity_and_summary(single_host_status).0,
+            Severity::Critical
+        );
     }
 
     #[test]
@@ -697,10 +705,10 @@ mod tests {
         map.groups = plan(map, 4);
         assert_eq!(
             severity_and_summary(status.clone()).0,
-            State::Warning,
+            Severity::Warning,
             "a poisoned disk should raise a warning even if its node reports it as healthy"
         );
-        first_disk(&mut status).healthy = false;
+        first_disk_mut(&mut status).healthy = false;
         let health_with_disk_dir = |dir: &str| {
             let offline_report = OfflineDisk {
                 disk: DiskId(1),
@@ -719,14 +727,14 @@ mod tests {
                 Verdict::new(&dead_disk_health).worst_severity,
                 describe_offline_disks(&dead_disk_health.status).len()
             ),
-            (State::Warning, 1)
+            (Severity::Warning, 1)
         );
         assert_eq!(
             (
                 Verdict::new(&replaced_disk_health).worst_severity,
                 describe_offline_disks(&replaced_disk_health.status).len()
             ),
-            (State::Ok, 0)
+            (Severity::Ok, 0)
         );
     }
 
@@ -741,14 +749,17 @@ mod tests {
         status.disk_metrics.insert(NodeId(1), vec![disk_metrics]);
         assert_eq!(
             health_from_status(status).tolerance,
-            Some(Tolerance { nodes: 3, disks: 3 })
+            Some(Tolerance {
+                node_losses: 3,
+                disk_losses: 3
+            })
         );
     }
 
     #[test]
-    fn disk_filled_by_other_files_is_100_percent_used_and_leaves_a_small_cluster_no_space() {
+    fn disk_filled_by_other_files_counts_as_full() {
         let mut status = cluster_status_with(1, 4, GIB);
-        first_disk(&mut status).capacity_bytes = GIB / 2;
+        first_disk_mut(&mut status).capacity_bytes = GIB / 2;
         let full_disk_health = health_from_status(status.clone());
         assert_eq!(
             free_object_capacity(&full_disk_health.status).total_bytes,
@@ -756,7 +767,7 @@ mod tests {
         );
         assert_eq!(
             Verdict::new(&full_disk_health).worst_severity,
-            State::Critical
+            Severity::Critical
         );
         status
             .disks
@@ -771,22 +782,22 @@ mod tests {
 
     #[test]
     fn every_fault_raises_the_severity() {
-        type FaultInjector = fn(&mut Health);
-        let faults: [(State, FaultInjector); 8] = [
-            (State::Critical, |health| {
+        type FaultInjector = fn(&mut ClusterHealth);
+        let faults: [(Severity, FaultInjector); 8] = [
+            (Severity::Critical, |health| {
                 health.unavailable_groups.push(MetaGroupId(1));
             }),
-            (State::Critical, |health| {
+            (Severity::Critical, |health| {
                 health.metadata_status = metadata_status_with(2);
             }),
-            (State::Critical, |health| {
+            (Severity::Critical, |health| {
                 health.status.holder_silence_ms = [(LeaseId(1), 3_600_000)].into();
             }),
-            (State::Warning, |health| health.status.leases.clear()),
-            (State::Warning, |health| {
-                health.stripes = StripeRedundancy::default();
+            (Severity::Warning, |health| health.status.leases.clear()),
+            (Severity::Warning, |health| {
+                health.stripe_redundancy = StripeRedundancy::default();
             }),
-            (State::Warning, |health| {
+            (Severity::Warning, |health| {
                 health.status.repair.insert(
                     NodeId(1),
                     RepairProgress {
@@ -795,7 +806,7 @@ mod tests {
                     },
                 );
             }),
-            (State::Warning, |health| {
+            (Severity::Warning, |health| {
                 health.status.gc.insert(
                     NodeId(1),
                     GcProgress {
@@ -804,7 +815,7 @@ mod tests {
                     },
                 );
             }),
-            (State::Warning, |health| {
+            (Severity::Warning, |health| {
                 health.event_backlogs.insert(
                     "hook".to_owned(),
                     EventBacklog {
@@ -823,14 +834,14 @@ mod tests {
                 "wrong severity for fault {fault_index}"
             );
         }
-        let silent_node_health = Health::new(
+        let silent_node_health = ClusterHealth::new(
             cluster_status_with(14, 14, GIB),
             [NodeId(2)].into(),
             metadata_status_with(3),
         );
         assert_eq!(
             Verdict::new(&silent_node_health).worst_severity,
-            State::Warning
+            Severity::Warning
         );
     }
 
@@ -841,7 +852,7 @@ mod tests {
             1,
             NodeState::Out,
         )));
-        assert_eq!(verdict.worst_severity, State::Warning);
+        assert_eq!(verdict.worst_severity, Severity::Warning);
         assert_eq!(
             verdict.summary,
             "13 nodes are up, and n1 is out; the cluster can tolerate losing any 3 more."
@@ -875,7 +886,7 @@ mod tests {
     #[test]
     fn worst_finding_comes_first() {
         let verdict = Verdict::new(&health_from_status(cluster_status_with(14, 14, 99 * GIB)));
-        assert_eq!(verdict.worst_severity, State::Critical);
+        assert_eq!(verdict.worst_severity, Severity::Critical);
         assert!(verdict.summary.contains(" for objects"), "{verdict:?}");
         assert_eq!(
             verdict.other_findings,
@@ -883,7 +894,7 @@ mod tests {
         );
         assert_eq!(
             severity_and_summary(cluster_status_with(14, 14, 85 * GIB)).0,
-            State::Warning
+            Severity::Warning
         );
     }
 }

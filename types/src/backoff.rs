@@ -25,11 +25,11 @@ impl Backoff {
     }
 
     /// Returns a delay between 50 % and 100 % of the current upper bound, and then doubles the
-    /// bound. `random` must be uniformly distributed.
-    pub fn next_delay(&mut self, random: u32) -> Duration {
+    /// bound. `random_bits` must be uniformly distributed.
+    pub fn next_delay(&mut self, random_bits: u32) -> Duration {
         let upper_bound: Duration = self.upper_bound;
         self.upper_bound = (upper_bound * 2).min(self.max_delay);
-        upper_bound / 2 + jitter(upper_bound / 2, random)
+        upper_bound / 2 + jitter(upper_bound / 2, random_bits)
     }
 
     /// Restarts from the initial delay. Call after a success.
@@ -38,9 +38,9 @@ impl Backoff {
     }
 }
 
-/// Returns a random duration between zero and `duration`. `random` must be uniformly distributed.
-pub fn jitter(duration: Duration, random: u32) -> Duration {
-    duration.mul_f64(f64::from(random) / f64::from(u32::MAX))
+/// Returns a random duration between zero and `duration`. `random_bits` must be uniformly distributed.
+pub fn jitter(duration: Duration, random_bits: u32) -> Duration {
+    duration.mul_f64(f64::from(random_bits) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_spreads_simultaneous_retries() {
+    fn jitter_is_proportional_to_random_input() {
         let second = Duration::from_secs(1);
         let half_second = jitter(second, u32::MAX / 2);
         assert!(

@@ -176,13 +176,13 @@ mod planted {
     use std::sync::atomic::{AtomicU8, Ordering};
 
     const NO_BUG_CODE: u8 = 0;
-    const UNINITIALIZED: u8 = u8::MAX;
-    static PLANTED_BUG_CODE: AtomicU8 = AtomicU8::new(UNINITIALIZED);
+    const UNINITIALIZED_CODE: u8 = u8::MAX;
+    static PLANTED_BUG_CODE: AtomicU8 = AtomicU8::new(UNINITIALIZED_CODE);
 
     /// Whether `bug` is the one planted in this process.
     pub fn is_planted(bug: Bug) -> bool {
         let mut planted_code = PLANTED_BUG_CODE.load(Ordering::Relaxed);
-        if planted_code == UNINITIALIZED {
+        if planted_code == UNINITIALIZED_CODE {
             let selected_bug = std::env::var(ENV_VAR)
                 .ok()
                 .and_then(|name| Bug::from_name(&name).ok());

@@ -19,9 +19,7 @@ pub enum DecodeError {
     },
     /// The data is truncated, has trailing bytes, or has a field that is out of range.
     #[error("failed to decode {name}: malformed data")]
-    Malformed {
-        name: &'static str,
-    },
+    Malformed { name: &'static str },
 }
 
 /// A value with a versioned binary encoding, for storage or the network.

@@ -38,13 +38,13 @@ pub fn native(bytes: &[u8]) -> bool {
     is_greeting
         | is_login
         | is_login_response
-        | check_frame(bytes)
+        | fuzz_frame(bytes)
         | decodes_and_round_trips::<ToGateway>(bytes)
         | decodes_and_round_trips::<ToClient>(bytes)
 }
 
 /// Checks that a frame is accepted only once, in sequence, and with the right key.
-fn check_frame(bytes: &[u8]) -> bool {
+fn fuzz_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
     let [key, other_key] = KEYS;
     let (mut signer, mut verifier) = (FrameSigner::new(key), FrameVerifier::new(key));
@@ -58,8 +58,11 @@ fn check_frame(bytes: &[u8]) -> bool {
     assert!(
         verifier.open(&signed_frame).is_err() && frame::open(&other_key, 0, &signed_frame).is_err()
     );
-    frame::open(&key, 0, bytes).is_ok_and(|(message, trailing)| {
-        assert_eq!(bytes.len(), HEADER_BYTES + message.len() + trailing.len());
+    frame::open(&key, 0, bytes).is_ok_and(|(message, trailing_bytes)| {
+        assert_eq!(
+            bytes.len(),
+            HEADER_BYTES + message.len() + trailing_bytes.len()
+        );
         true
     })
 }
@@ -220,9 +223,9 @@ mod tests {
             will_store: false,
             ..hello.clone()
         };
-        let (request, shards) = (4, vec![sample_shard(0), sample_shard(13)]);
+        let (request_id, shards) = (4, vec![sample_shard(0), sample_shard(13)]);
         let fetch = ToNode::Fetch {
-            request_id: request,
+            request_id,
             shard: sample_shard(2),
             offset: 16 << 10,
             bytes: 5000,
@@ -230,7 +233,7 @@ mod tests {
         };
         let fetch_at_epoch = ToNode::FetchAtEpoch {
             epoch: Epoch(9),
-            request_id: request,
+            request_id,
             shard: sample_shard(2),
             offset: 0,
             bytes: 64,
@@ -239,7 +242,7 @@ mod tests {
         let (epoch, offset, bytes) = (Epoch(9), 0, 64);
         let fetch_unverified = ToNode::FetchUnverified {
             epoch,
-            request_id: request,
+            request_id,
             shard: sample_shard(2),
             offset,
             bytes,
@@ -258,9 +261,9 @@ mod tests {
             }],
         };
         let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
-        let reconstruct = ToNode::Reconstruct {
-            request_id: request,
-            row,
+        let reconstruct_request = ToNode::Reconstruct {
+            request_id,
+            stripe_row: row,
             index,
             destination: remote_buffer,
         };
@@ -286,26 +289,13 @@ mod tests {
             ("fetch", fetch.to_bytes()),
             ("fetch-by", fetch_at_epoch.to_bytes()),
             ("fetch-unverified", fetch_unverified.to_bytes()),
-            ("compute", reconstruct.to_bytes()),
-            (
-                "verify",
-                ToNode::Verify {
-                    request_id: request,
-                    shards,
-                }
-                .to_bytes(),
-            ),
-            (
-                "ask-status",
-                ToNode::Status {
-                    request_id: request,
-                }
-                .to_bytes(),
-            ),
+            ("compute", reconstruct_request.to_bytes()),
+            ("verify", ToNode::Verify { request_id, shards }.to_bytes()),
+            ("ask-status", ToNode::Status { request_id }.to_bytes()),
             (
                 "ask-copies",
                 ToNode::ListCopies {
-                    request_id: request,
+                    request_id,
                     disk: DiskId(7),
                     after: Some(copy_key),
                     limit: 9,
@@ -315,7 +305,7 @@ mod tests {
             (
                 "copies",
                 FromNode::Copies {
-                    request_id: request,
+                    request_id,
                     result: Ok(copy_page),
                 }
                 .to_bytes(),
@@ -349,7 +339,7 @@ mod tests {
             (
                 "fetched",
                 FromNode::Fetched {
-                    request_id: request,
+                    request_id,
                     result: Ok(checksum_table),
                 }
                 .to_bytes(),
@@ -357,7 +347,7 @@ mod tests {
             (
                 "not-fetched",
                 FromNode::Fetched {
-                    request_id: request,
+                    request_id,
                     result: Err(ShardError::NotFound),
                 }
                 .to_bytes(),
@@ -365,7 +355,7 @@ mod tests {
             (
                 "verified",
                 FromNode::Verified {
-                    request_id: request,
+                    request_id,
                     results: vec![Ok(()), stale_epoch_error],
                 }
                 .to_bytes(),
@@ -373,7 +363,7 @@ mod tests {
             (
                 "status",
                 FromNode::Status {
-                    request_id: request,
+                    request_id,
                     disks: vec![disk_status],
                 }
                 .to_bytes(),
@@ -405,7 +395,11 @@ mod tests {
                 expected_owner: None,
                 operation,
             };
-            ToGateway::Request { id: 7, request }.to_bytes()
+            ToGateway::Request {
+                request_id: 7,
+                request,
+            }
+            .to_bytes()
         };
         let content = Content {
             size: 5,
@@ -421,23 +415,23 @@ mod tests {
             precondition: Precondition::Absent,
             content,
         };
-        let (access_key, region, proof) = ("AK".to_owned(), "us-east-1".to_owned(), [5; 32]);
+        let (access_key, region, login_proof) = ("AK".to_owned(), "us-east-1".to_owned(), [5; 32]);
         let login = Login {
             access_key,
             date: "20261123".into(),
             region,
-            proof,
+            proof: login_proof,
         };
         let slow_down_rejection = || Refusal {
             code: "SlowDown".into(),
             message: "later".into(),
             retry: Retry::Later,
         };
-        let staging_slots = vec![RequestSlot { index: 1, remote }];
+        let request_slots = vec![RequestSlot { index: 1, remote }];
         let entries = vec![Entry::CommonPrefix("photos/".into())];
         let signer = FrameSigner::new([3; 32]);
         let reply = ToClient::Reply {
-            id: 7,
+            request_id: 7,
             slot: None,
             fabric: "shm".into(),
             result: Err::<Response, _>(slow_down_rejection()),
@@ -465,7 +459,7 @@ mod tests {
             (
                 "written",
                 ToGateway::Written {
-                    id: 7,
+                    request_id: 7,
                     chunk_number: 300,
                 }
                 .to_bytes(),
@@ -473,7 +467,7 @@ mod tests {
             (
                 "welcome",
                 ToClient::Welcome(Welcome {
-                    slots: staging_slots,
+                    slots: request_slots,
                     requests_max: 64,
                     transport: "tcp".into(),
                 })
@@ -482,13 +476,20 @@ mod tests {
             (
                 "write-here",
                 ToClient::WriteHere {
-                    id: 7,
+                    request_id: 7,
                     chunk_number: 1,
                     remote,
                 }
                 .to_bytes(),
             ),
-            ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
+            (
+                "entries",
+                ToClient::Entries {
+                    request_id: 7,
+                    entries,
+                }
+                .to_bytes(),
+            ),
             ("reply", reply.to_bytes()),
             (
                 "closing",
@@ -518,7 +519,11 @@ mod tests {
                 expected_owner: None,
                 operation,
             };
-            ToGateway::Request { id: 7, request }.to_bytes()
+            ToGateway::Request {
+                request_id: 7,
+                request,
+            }
+            .to_bytes()
         };
         let get_many = Operation::GetMany {
             count: 2,
@@ -529,11 +534,11 @@ mod tests {
             range,
         };
         let read_items = ToGateway::ReadItems {
-            id: 7,
+            request_id: 7,
             items: vec![read_item(Range::All), read_item(Range::From(1, Some(9)))],
         };
         let write_items = ToGateway::WriteItems {
-            id: 7,
+            request_id: 7,
             items: vec![WriteItem {
                 key: "k".into(),
                 headers: Headers::default(),
@@ -565,7 +570,7 @@ mod tests {
             result,
         };
         let item_results = ToClient::ItemResults {
-            id: 7,
+            request_id: 7,
             results: [Ok(stored_response), Err(rejection)]
                 .map(to_item_result)
                 .into(),
@@ -644,7 +649,7 @@ mod tests {
                 .map(|(name, value)| format!("{name}: {value}\n"));
             lines.collect::<String>().into_bytes()
         };
-        let (cookie, op, target) = (
+        let (cookie, direction, object_path) = (
             0xdead_beef,
             TransferDirection::Put,
             "/bucket/a%20key".to_owned(),
@@ -653,8 +658,8 @@ mod tests {
             queue_pair: queue_pair_token,
             psn,
             cookie,
-            op,
-            object_path: target,
+            op: direction,
+            object_path,
             bytes: 4096,
             offset: 0,
         };

@@ -157,10 +157,10 @@ impl StripeId {
     /// Encodes the id in big-endian order, so that encoded ids sort like the ids themselves.
     /// Layout: metadata group (2 bytes), lease id (6), counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        let high_bits = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_ID_MASK);
+        let group_and_lease = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_ID_MASK);
         let mut out = [0; Self::BYTES];
         let (group_and_lease_bytes, counter_bytes) = out.split_at_mut(8);
-        group_and_lease_bytes.copy_from_slice(&high_bits.to_be_bytes());
+        group_and_lease_bytes.copy_from_slice(&group_and_lease.to_be_bytes());
         counter_bytes.copy_from_slice(&self.counter.to_be_bytes());
         out
     }

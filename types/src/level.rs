@@ -137,7 +137,7 @@ pub const DIRECT_READS_LEVEL: Level = Level(4);
 
 /// From this level on, splitting a metadata group also splits its share of each quota. This happens
 /// even if it is unknown how much the keys that move to the new group use.
-pub const SPLIT_SHARES_LEVEL: Level = Level(4);
+pub const SPLIT_QUOTA_SHARES_LEVEL: Level = Level(4);
 
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].

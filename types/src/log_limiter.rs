@@ -18,7 +18,7 @@ pub struct LogLimiter(HashMap<String, LastLogged>);
 
 #[derive(Debug)]
 struct LastLogged {
-    time: Instant,
+    logged_at: Instant,
     suppressed_count: u64,
 }
 
@@ -27,7 +27,7 @@ impl LogLimiter {
     /// returns the number of repeats suppressed since the line was last logged.
     pub fn record_occurrence(&mut self, line: &str, now: Instant) -> Option<u64> {
         let has_interval_elapsed =
-            |entry: &LastLogged| now.saturating_duration_since(entry.time) >= REPEAT_INTERVAL;
+            |entry: &LastLogged| now.saturating_duration_since(entry.logged_at) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
             self.0.retain(|_, entry| !has_interval_elapsed(entry));
         }
@@ -46,7 +46,7 @@ impl LogLimiter {
                 self.0.insert(
                     tracking_key.to_owned(),
                     LastLogged {
-                        time: now,
+                        logged_at: now,
                         suppressed_count: 0,
                     },
                 );
@@ -64,8 +64,8 @@ mod tests {
     fn line_is_logged_immediately_then_once_a_minute() {
         let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
         // Try to log the line twenty times a second for three minutes.
-        let times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
-        let suppressed_counts: Vec<u64> = times
+        let occurrence_times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
+        let suppressed_counts: Vec<u64> = occurrence_times
             .filter_map(|now| limiter.record_occurrence("wrong key", now))
             .collect();
         assert_eq!(suppressed_counts, [0, 1_199, 1_199]);

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 /// Inclusive upper bound of each bucket, in microseconds. One further bucket counts longer
 /// durations.
-pub const BOUNDS_MICROS: [u64; 17] = [
+pub const BUCKET_BOUNDS_MICROS: [u64; 17] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
-const BUCKET_COUNT: usize = BOUNDS_MICROS.len() + 1;
+const BUCKET_COUNT: usize = BUCKET_BOUNDS_MICROS.len() + 1;
 
 /// A lock-free latency histogram.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl Histogram {
     /// Records one sample.
     pub fn record(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let bucket_index = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
+        let bucket_index = BUCKET_BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
         if let Some(count) = self.counts.get(bucket_index) {
             count.fetch_add(1, Ordering::Relaxed);
         }
@@ -47,7 +47,7 @@ impl Histogram {
 /// A copy of a [`Histogram`]'s counts.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistogramSnapshot {
-    /// Number of samples per bucket of [`BOUNDS_MICROS`].
+    /// Number of samples per bucket of [`BUCKET_BOUNDS_MICROS`].
     pub counts: [u64; BUCKET_COUNT],
     /// Sum of all samples, in nanoseconds.
     pub nanos: u64,
@@ -72,10 +72,10 @@ impl HistogramSnapshot {
 
     /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within the bucket that
     /// contains it. The result is at most the highest bucket bound.
-    pub fn quantile_seconds(&self, fraction: f64) -> Option<f64> {
-        let target_rank = self.count() as f64 * fraction;
+    pub fn quantile_seconds(&self, quantile: f64) -> Option<f64> {
+        let target_rank = self.count() as f64 * quantile;
         let (mut cumulative_count, mut lower_bound) = (0.0, 0);
-        for (count, upper_bound) in self.counts.iter().zip(BOUNDS_MICROS) {
+        for (count, upper_bound) in self.counts.iter().zip(BUCKET_BOUNDS_MICROS) {
             let samples_in_bucket = *count as f64;
             if samples_in_bucket > 0.0 && cumulative_count + samples_in_bucket >= target_rank {
                 let bucket_fraction = (target_rank - cumulative_count) / samples_in_bucket;
@@ -91,7 +91,7 @@ impl HistogramSnapshot {
 
     /// Returns the samples recorded since the `baseline` snapshot. If the sample count has
     /// decreased, assumes that the process has restarted and returns all samples.
-    pub fn since(&self, baseline: &Self) -> Self {
+    pub fn delta_since(&self, baseline: &Self) -> Self {
         if self.count() < baseline.count() {
             return self.clone();
         }
@@ -193,7 +193,10 @@ mod tests {
         assert!((snapshot.mean_seconds().unwrap() - 0.00598).abs() < 1e-9);
         histogram.record(Duration::from_secs(3600));
         assert_eq!(
-            histogram.snapshot().since(&snapshot).quantile_seconds(0.5),
+            histogram
+                .snapshot()
+                .delta_since(&snapshot)
+                .quantile_seconds(0.5),
             Some(30.0)
         );
     }
@@ -204,14 +207,16 @@ mod tests {
         (0..5).for_each(|_| old_histogram.record(Duration::from_secs(1)));
         new_histogram.record(Duration::from_secs(2));
         assert_eq!(
-            new_histogram.snapshot().since(&old_histogram.snapshot()),
+            new_histogram
+                .snapshot()
+                .delta_since(&old_histogram.snapshot()),
             new_histogram.snapshot()
         );
         let mut merged = new_histogram.snapshot();
         merged.merge(&old_histogram.snapshot());
         assert_eq!((merged.count(), merged.total_seconds()), (6, 7.0));
         assert_eq!(
-            merged.since(&old_histogram.snapshot()),
+            merged.delta_since(&old_histogram.snapshot()),
             new_histogram.snapshot()
         );
     }

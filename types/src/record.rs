@@ -105,10 +105,15 @@ impl ShardHeader {
     /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly
     /// [`payload_offset_bytes`] long.
     ///
-    /// `crc64` must compute CRC-64/NVME. Returns `false` if the length of `out` or `block_crcs`
+    /// `compute_crc64` must compute CRC-64/NVME. Returns `false` if the length of `out` or `block_crcs`
     /// does not match the payload length. The contents of `out` are then unspecified.
     #[must_use]
-    pub fn write(&self, block_crcs: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
+    pub fn write(
+        &self,
+        block_crcs: &[u64],
+        compute_crc64: impl Fn(&[u8]) -> u64,
+        out: &mut [u8],
+    ) -> bool {
         let payload_len = self.payload_bytes as usize;
         if out.len() != payload_offset_bytes(payload_len)
             || block_crcs.len() != payload_len.div_ceil(CRC_BLOCK_BYTES)
@@ -123,7 +128,7 @@ impl ShardHeader {
         copy_at(&mut header, 24, &self.epoch.0.to_le_bytes());
         copy_at(&mut header, 32, &self.disk.0.to_le_bytes());
         copy_at(&mut header, 40, &self.digest.0);
-        write_crc(&mut header, crc64);
+        write_crc(&mut header, compute_crc64);
         copy_at(out, STAMP_BYTES, &header);
         let (_, table) = out.split_at_mut(BLOCK_TABLE_OFFSET);
         for (entry, crc) in table.as_chunks_mut::<8>().0.iter_mut().zip(block_crcs) {
@@ -133,11 +138,12 @@ impl ShardHeader {
     }
 
     /// Parses and validates the header. `record` must begin at the start of a record.
-    pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
+    pub fn read(record: &[u8], compute_crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard header";
         let malformed_error = DecodeError::Malformed { name: NAME };
-        let header_bytes = verify_and_strip_crc(record.get(STAMP_BYTES..BLOCK_TABLE_OFFSET), crc64)
-            .ok_or(malformed_error.clone())?;
+        let header_bytes =
+            verify_and_strip_crc(record.get(STAMP_BYTES..BLOCK_TABLE_OFFSET), compute_crc64)
+                .ok_or(malformed_error.clone())?;
         let mut fields = FieldReader(header_bytes);
         let mut parse_fields = || {
             let stripe = StripeId::from_bytes(fields.take()?);
@@ -161,7 +167,7 @@ impl ShardHeader {
                 },
             ))
         };
-        let (version, header_bytes) = parse_fields().ok_or(malformed_error.clone())?;
+        let (version, header) = parse_fields().ok_or(malformed_error.clone())?;
         if version != FORMAT_VERSION {
             return Err(DecodeError::Version {
                 name: NAME,
@@ -169,11 +175,11 @@ impl ShardHeader {
                 newest: FORMAT_VERSION,
             });
         }
-        let payload_len = header_bytes.payload_bytes as usize;
+        let payload_len = header.payload_bytes as usize;
         let is_valid = (1..=SHARD_BYTES_MAX).contains(&payload_len)
             && payload_len.is_multiple_of(SHARD_ALIGN_BYTES);
         if is_valid {
-            Ok(header_bytes)
+            Ok(header)
         } else {
             Err(malformed_error)
         }
@@ -215,7 +221,7 @@ impl RecordStamp {
     /// Writes the stamp at the start of a record. Returns `false` if `record` is shorter than
     /// [`STAMP_BYTES`].
     #[must_use]
-    pub fn write(&self, crc64: impl Fn(&[u8]) -> u64, record: &mut [u8]) -> bool {
+    pub fn write(&self, compute_crc64: impl Fn(&[u8]) -> u64, record: &mut [u8]) -> bool {
         let Some(destination) = record.first_chunk_mut::<STAMP_BYTES>() else {
             return false;
         };
@@ -226,16 +232,16 @@ impl RecordStamp {
         copy_at(&mut stamp, 16, &self.sequence_number.to_le_bytes());
         copy_at(&mut stamp, 24, &self.record_bytes.to_le_bytes());
         copy_at(&mut stamp, 28, &self.offset.to_le_bytes());
-        write_crc(&mut stamp, crc64);
+        write_crc(&mut stamp, compute_crc64);
         *destination = stamp;
         true
     }
 
     /// Parses the stamp at the start of `record`. Fails if no record was written there.
-    pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
+    pub fn read(record: &[u8], compute_crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard stamp";
         let malformed_error = DecodeError::Malformed { name: NAME };
-        let stamp_bytes = verify_and_strip_crc(record.get(..STAMP_BYTES), crc64)
+        let stamp_bytes = verify_and_strip_crc(record.get(..STAMP_BYTES), compute_crc64)
             .ok_or(malformed_error.clone())?;
         let mut fields = FieldReader(stamp_bytes);
         let mut parse_fields = || {
@@ -243,17 +249,17 @@ impl RecordStamp {
             let version = fields.u16()?;
             fields.u16()?;
             let (segment_generation, sequence_number) = (fields.u64()?, fields.u64()?);
-            let stamp_bytes = Self {
+            let stamp = Self {
                 segment_generation,
                 sequence_number,
                 record_bytes: fields.u32()?,
                 offset: fields.u32()?,
             };
-            Some((magic, version, stamp_bytes))
+            Some((magic, version, stamp))
         };
         match parse_fields() {
-            Some((STAMP_MAGIC, version, stamp_bytes)) if version == u16::from(FORMAT_VERSION) => {
-                Ok(stamp_bytes)
+            Some((STAMP_MAGIC, version, stamp)) if version == u16::from(FORMAT_VERSION) => {
+                Ok(stamp)
             }
             Some((STAMP_MAGIC, version, _)) => Err(DecodeError::Version {
                 name: NAME,
@@ -282,15 +288,15 @@ fn copy_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
     }
 }
 
-fn write_crc(stamp_or_header: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
+fn write_crc(stamp_or_header: &mut [u8; 64], compute_crc64: impl Fn(&[u8]) -> u64) {
     let (body, crc) = stamp_or_header.split_at_mut(CRC_OFFSET);
-    crc.copy_from_slice(&crc64(body).to_le_bytes());
+    crc.copy_from_slice(&compute_crc64(body).to_le_bytes());
 }
 
 fn verify_and_strip_crc(
     stamp_or_header: Option<&[u8]>,
-    crc64: impl Fn(&[u8]) -> u64,
+    compute_crc64: impl Fn(&[u8]) -> u64,
 ) -> Option<&[u8]> {
     let (body, crc) = stamp_or_header?.split_at_checked(CRC_OFFSET)?;
-    (crc64(body).to_le_bytes() == crc).then_some(body)
+    (compute_crc64(body).to_le_bytes() == crc).then_some(body)
 }

@@ -33,10 +33,10 @@ impl Shape {
     /// 1+4.
     pub const NARROWEST: Self = Self(1);
 
-    /// Returns `None` unless `data_shards` is from 1 to 10.
-    pub const fn new(data_shards: usize) -> Option<Self> {
-        if data_shards >= 1 && data_shards <= DATA_SHARDS {
-            Some(Self(data_shards as u8))
+    /// Returns `None` unless `data_shard_count` is from 1 to 10.
+    pub const fn new(data_shard_count: usize) -> Option<Self> {
+        if data_shard_count >= 1 && data_shard_count <= DATA_SHARDS {
+            Some(Self(data_shard_count as u8))
         } else {
             None
         }
@@ -49,28 +49,28 @@ impl Shape {
 
     /// Returns the number of stored data shards, which is also the number of shards that a
     /// reconstruction reads.
-    pub const fn data_shards(self) -> usize {
+    pub const fn data_shard_count(self) -> usize {
         self.0 as usize
     }
 
     /// Returns the number of stored shards, including parity.
-    pub const fn total_shards(self) -> usize {
-        self.data_shards() + PARITY_SHARDS
+    pub const fn total_shard_count(self) -> usize {
+        self.data_shard_count() + PARITY_SHARDS
     }
 
     /// Whether the shard is stored, as opposed to omitted.
-    pub const fn stores(self, index: ShardIndex) -> bool {
-        index.get() < self.data_shards() || !index.is_data()
+    pub const fn stores_shard(self, index: ShardIndex) -> bool {
+        index.get() < self.data_shard_count() || !index.is_data()
     }
 
     /// Returns the indexes of the stored shards, in order.
     pub fn shards(self) -> impl Iterator<Item = ShardIndex> {
-        ShardIndex::all().filter(move |index| self.stores(*index))
+        ShardIndex::all().filter(move |index| self.stores_shard(*index))
     }
 
     /// Returns the largest number of object bytes in a stripe.
     pub const fn data_bytes_max(self) -> usize {
-        self.data_shards() * SHARD_BYTES_MAX
+        self.data_shard_count() * SHARD_BYTES_MAX
     }
 
     /// Returns the payload size of each shard of a stripe that holds `data_bytes`. The data is
@@ -78,19 +78,19 @@ impl Shape {
     /// at least `SHARD_BYTES_MIN`.
     pub fn shard_bytes(self, data_bytes: usize) -> usize {
         data_bytes
-            .div_ceil(self.data_shards())
+            .div_ceil(self.data_shard_count())
             .next_multiple_of(SHARD_ALIGN_BYTES)
             .max(SHARD_BYTES_MIN)
     }
 
     /// Returns the bytes that a stripe with `data_bytes` takes on all disks together.
     pub fn disk_bytes(self, data_bytes: usize) -> usize {
-        self.total_shards() * record_bytes(self.shard_bytes(data_bytes))
+        self.total_shard_count() * record_bytes(self.shard_bytes(data_bytes))
     }
 
     /// Returns the part of `disk_bytes` that is data rather than parity.
     pub const fn bytes_excluding_parity(self, disk_bytes: u64) -> u64 {
-        disk_bytes / self.total_shards() as u64 * self.data_shards() as u64
+        disk_bytes / self.total_shard_count() as u64 * self.data_shard_count() as u64
     }
 
     /// Returns the allowed shape that stores `data_bytes` at the lowest cost in writes and disk
@@ -105,7 +105,7 @@ impl Shape {
         let cost = |shape: &Self| {
             let disk_bytes = shape.disk_bytes(data_bytes);
             (
-                disk_bytes + shape.total_shards() * WRITE_COST_BYTES,
+                disk_bytes + shape.total_shard_count() * WRITE_COST_BYTES,
                 disk_bytes,
             )
         };
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn cheapest_shape_uses_fewer_shards_for_small_stripes() {
         let any_shape = Shape::NARROWEST..=Shape::FULL;
-        for (data_bytes, data_shards, expected_disk_kib) in [
+        for (data_bytes, expected_data_shard_count, expected_disk_kib) in [
             (1, 1, 20),
             (3904, 1, 20),
             (3905, 2, 24),
@@ -154,8 +154,8 @@ mod tests {
         ] {
             let shape = Shape::cheapest(&any_shape, data_bytes);
             assert_eq!(
-                (shape.data_shards(), shape.disk_bytes(data_bytes) >> 10),
-                (data_shards, expected_disk_kib),
+                (shape.data_shard_count(), shape.disk_bytes(data_bytes) >> 10),
+                (expected_data_shard_count, expected_disk_kib),
                 "{data_bytes} bytes"
             );
         }

@@ -187,7 +187,7 @@ pub enum ToNode {
         /// Echoed in the response.
         request_id: u32,
         /// The stripe's metadata, which locates its other shards.
-        row: Box<StripeRow>,
+        stripe_row: Box<StripeRow>,
         index: ShardIndex,
         /// Destination of the WRITE; exactly the shard's length.
         destination: Remote,
@@ -215,7 +215,7 @@ pub enum ToNode {
     },
     /// Asks for the node's endpoints and capabilities for direct reads. This request, `Deliver` and
     /// `StartWrite` need feature level 4.
-    ClientAccess { request_id: u32 },
+    DirectReadSupport { request_id: u32 },
     /// Instructs the node to write a range of a shard (a chunk) to an external S3 client.
     Deliver {
         request_id: u32,
@@ -289,10 +289,10 @@ pub enum FromNode {
         /// In request order.
         results: Vec<Result<ShardChecksums, ShardError>>,
     },
-    /// Response to [`ToNode::ClientAccess`].
-    ClientAccess {
+    /// Response to [`ToNode::DirectReadSupport`].
+    DirectReadSupport {
         request_id: u32,
-        access: DirectReadSupport,
+        support: DirectReadSupport,
     },
     /// Response to `Deliver` and `StartWrite`, with the chunk's digest. Success normally means that
     /// the chunk is in the client's memory. For a `Deliver` to a dynamically connected (DC) target,
@@ -317,7 +317,7 @@ impl FromNode {
             | Self::Status { request_id, .. }
             | Self::Copies { request_id, .. }
             | Self::Topology { request_id, .. }
-            | Self::ClientAccess { request_id, .. }
+            | Self::DirectReadSupport { request_id, .. }
             | Self::Delivered { request_id, .. } => Some(*request_id),
             Self::Slots { .. } | Self::Stored { .. } => None,
         }
@@ -393,7 +393,7 @@ mod tests {
     use crate::{LeaseId, MetaGroupId};
 
     #[test]
-    fn largest_copy_list_fits_in_a_message() {
+    fn largest_copy_page_fits_in_a_message() {
         let stripe = StripeId {
             meta_group: MetaGroupId(u16::MAX),
             lease: LeaseId((1 << 48) - 1),

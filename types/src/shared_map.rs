@@ -537,12 +537,12 @@ mod tests {
     type ReferenceMap = BTreeMap<u16, u8>;
 
     fn expected_diff<'a>(
-        old: &'a ReferenceMap,
-        new: &'a ReferenceMap,
+        old_map: &'a ReferenceMap,
+        new_map: &'a ReferenceMap,
     ) -> Vec<(&'a u16, Option<&'a u8>, Option<&'a u8>)> {
-        let keys: BTreeSet<&u16> = old.keys().chain(new.keys()).collect();
+        let keys: BTreeSet<&u16> = old_map.keys().chain(new_map.keys()).collect();
         keys.into_iter()
-            .map(|key| (key, old.get(key), new.get(key)))
+            .map(|key| (key, old_map.get(key), new_map.get(key)))
             .filter(|(_, old_value, new_value)| old_value != new_value)
             .collect()
     }

@@ -59,9 +59,9 @@ impl fmt::Debug for SigningKey {
 }
 
 fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; 32] {
-    let mut tag = [0; 32];
-    tag.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref());
-    tag
+    let mut mac = [0; 32];
+    mac.copy_from_slice(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref());
+    mac
 }
 
 /// The parts of a request that a signature covers.

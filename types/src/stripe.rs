@@ -43,8 +43,9 @@ impl StripeRow {
     /// Returns the stripe's shape, which is the number of data shards that it stores. Counts the
     /// digests before the first `OMITTED_DIGEST`.
     pub fn shape(&self) -> Shape {
-        let is_next_shard_omitted =
-            |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED_DIGEST);
+        let is_next_shard_omitted = |shape: &Shape| {
+            self.digests.get(shape.data_shard_count()) == Some(&Self::OMITTED_DIGEST)
+        };
         Shape::all()
             .find(is_next_shard_omitted)
             .unwrap_or(Shape::FULL)
@@ -53,10 +54,13 @@ impl StripeRow {
     pub fn is_well_formed(&self) -> bool {
         let shape = self.shape();
         (1..=shape.data_bytes_max()).contains(&(self.data_bytes as usize))
-            && ShardIndex::all()
-                .zip(&self.digests)
-                .all(|(index, digest)| shape.stores(index) == (*digest != Self::OMITTED_DIGEST))
-            && self.overrides.iter().all(|entry| shape.stores(entry.index))
+            && ShardIndex::all().zip(&self.digests).all(|(index, digest)| {
+                shape.stores_shard(index) == (*digest != Self::OMITTED_DIGEST)
+            })
+            && self
+                .overrides
+                .iter()
+                .all(|entry| shape.stores_shard(entry.index))
     }
     /// Returns the indexes of the stored shards, in order.
     pub fn shards(&self) -> impl Iterator<Item = ShardIndex> + use<> {

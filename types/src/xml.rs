@@ -13,11 +13,11 @@ pub use quick_xml::escape::escape;
 
 /// Returns the raw content of each element with this name, at any depth. Skips self-closing
 /// elements such as `<a/>`.
-pub fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+pub fn element_contents<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     elements_with_any_name(xml, [name]).map(|(_, content)| content)
 }
 
-/// Like [`elements`], but matches any of several names. Returns the name and content of each
+/// Like [`element_contents`], but matches any of several names. Returns the name and content of each
 /// element, in document order.
 pub fn elements_with_any_name<'a, const N: usize>(
     xml: &'a str,
@@ -56,7 +56,7 @@ pub fn elements_with_any_name<'a, const N: usize>(
 
 /// Returns the unescaped text of the first element with this name.
 pub fn element_text(xml: &str, name: &str) -> Option<String> {
-    let text = elements(xml, name).next()?;
+    let text = element_contents(xml, name).next()?;
     Some(unescape(text).map_or_else(|_| text.to_owned(), Cow::into_owned))
 }
 

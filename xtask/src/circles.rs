@@ -25,22 +25,24 @@ struct CrateImports {
 
 impl CrateImports {
     fn add_file(&mut self, file_path: &str, source: &str) {
-        let mut module: ModulePath = file_path
+        let mut module_path: ModulePath = file_path
             .trim_end_matches(".rs")
             .split('/')
             .map(str::to_owned)
             .collect();
-        if module
+        if module_path
             .last()
             .is_some_and(|file_stem| ["mod", "lib", "main"].contains(&file_stem.as_str()))
         {
-            module.pop();
+            module_path.pop();
         }
         let (code, _) = split_code_and_comments(source);
         let code = without_unit_tests(&code);
         let (imported_paths, reexports) = (
-            self.imports_by_module.entry(module.clone()).or_default(),
-            self.reexports_by_module.entry(module).or_default(),
+            self.imports_by_module
+                .entry(module_path.clone())
+                .or_default(),
+            self.reexports_by_module.entry(module_path).or_default(),
         );
         let mut code_without_uses = String::new();
         for statement in code.split_inclusive(';') {
@@ -86,8 +88,8 @@ impl CrateImports {
                 importing_module[..importing_module.len().checked_sub(super_count)?].to_vec(),
                 &path[super_count..],
             ),
-            child => {
-                let child_module = [importing_module, &[child.to_owned()]].concat();
+            child_name => {
+                let child_module = [importing_module, &[child_name.to_owned()]].concat();
                 self.is_module(&child_module)
                     .then(|| (importing_module.to_vec(), path))?
             }
@@ -148,16 +150,16 @@ impl CrateImports {
                 }
             }
         }
-        let mut cycle_edges = Vec::new();
+        let mut cycle_imports = Vec::new();
         for graph in graphs_by_parent.values() {
-            for (importer, imports) in graph {
+            for (importing_sibling, imports) in graph {
                 let edges_in_cycles = imports.iter().filter(|(imported_sibling, _)| {
-                    is_reachable(graph, imported_sibling, importer)
+                    is_reachable(graph, imported_sibling, importing_sibling)
                 });
-                cycle_edges.extend(edges_in_cycles.map(|(_, description)| description.clone()));
+                cycle_imports.extend(edges_in_cycles.map(|(_, description)| description.clone()));
             }
         }
-        cycle_edges
+        cycle_imports
     }
 }
 
@@ -264,17 +266,17 @@ fn find_inline_paths(code: &str) -> Vec<Vec<String>> {
 fn load_crates() -> BTreeMap<String, CrateImports> {
     let mut crates: BTreeMap<String, CrateImports> = BTreeMap::new();
     for (path, text) in read_workspace_files("rs") {
-        let Some((dir, file)) = path.split_once("/src/") else {
+        let Some((crate_dir, path_in_src)) = path.split_once("/src/") else {
             continue;
         };
-        let is_test = file
+        let is_test = path_in_src
             .split(['/', '.'])
             .any(|part| part == "tests" || part == "fuzz" || part.ends_with("_tests"));
-        if !is_test && !EXCLUDED_CRATES.contains(&dir) {
+        if !is_test && !EXCLUDED_CRATES.contains(&crate_dir) {
             crates
-                .entry(dir.to_owned())
+                .entry(crate_dir.to_owned())
                 .or_default()
-                .add_file(file, &text);
+                .add_file(path_in_src, &text);
         }
     }
     crates
@@ -287,19 +289,23 @@ fn no_import_cycles() {
         crates.contains_key("gateway"),
         "the gateway crate's sources were not found"
     );
-    let cycles = crates.iter().flat_map(|(dir, crate_imports)| {
+    let cycle_imports = crates.iter().flat_map(|(crate_dir, crate_imports)| {
         crate_imports
             .find_cycle_imports()
             .into_iter()
-            .map(move |description| format!("{dir}/src: {description}"))
+            .map(move |description| format!("{crate_dir}/src: {description}"))
     });
-    let cycles: Vec<String> = cycles.collect();
-    assert!(cycles.is_empty(), "\n  {}", cycles.join("\n  "));
+    let cycle_imports: Vec<String> = cycle_imports.collect();
+    assert!(
+        cycle_imports.is_empty(),
+        "\n  {}",
+        cycle_imports.join("\n  ")
+    );
 }
 
 #[test]
 fn cycles_are_detected_in_every_import_form() {
-    let count_cycle_edges = |files: &[(&str, &str)]| {
+    let count_cycle_imports = |files: &[(&str, &str)]| {
         let mut crate_imports = CrateImports::default();
         files
             .iter()
@@ -307,18 +313,18 @@ fn cycles_are_detected_in_every_import_form() {
         crate_imports.find_cycle_imports().len()
     };
     assert_eq!(
-        count_cycle_edges(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
+        count_cycle_imports(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
         0
     );
     assert_eq!(
-        count_cycle_edges(&[
+        count_cycle_imports(&[
             ("a.rs", "use crate::b::B;"),
             ("b.rs", "fn f() { super::a::g() }")
         ]),
         2
     );
     assert_eq!(
-        count_cycle_edges(&[
+        count_cycle_imports(&[
             ("a.rs", "use crate::{c, b::{self, B}};"),
             ("b.rs", "use crate::a::A as It;")
         ]),
@@ -330,7 +336,7 @@ fn cycles_are_detected_in_every_import_form() {
         ("b.rs", "use crate::a::A;"),
     ];
     assert_eq!(
-        count_cycle_edges(&reexport_cycle),
+        count_cycle_imports(&reexport_cycle),
         2,
         "a cycle through the parent's re-export should be detected"
     );
@@ -340,18 +346,18 @@ fn cycles_are_detected_in_every_import_form() {
         ("b.rs", "use crate::a::c::C;"),
     ];
     assert_eq!(
-        count_cycle_edges(&descendant_cycle),
+        count_cycle_imports(&descendant_cycle),
         2,
         "a cycle through a descendant module should be detected"
     );
     assert_eq!(
-        count_cycle_edges(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
+        count_cycle_imports(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
         0,
         "imports between a parent and its child should be ignored"
     );
     let test_module = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
     assert_eq!(
-        count_cycle_edges(&[("a.rs", "use crate::b::B;"), ("b.rs", test_module)]),
+        count_cycle_imports(&[("a.rs", "use crate::b::B;"), ("b.rs", test_module)]),
         0
     );
     let three_module_cycle = [
@@ -359,5 +365,5 @@ fn cycles_are_detected_in_every_import_form() {
         ("b.rs", "use crate::c::C;"),
         ("c.rs", "use crate::a::A;"),
     ];
-    assert_eq!(count_cycle_edges(&three_module_cycle), 3);
+    assert_eq!(count_cycle_imports(&three_module_cycle), 3);
 }

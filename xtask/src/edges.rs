@@ -152,7 +152,7 @@ fn find_violations(edges: &[DependencyEdge]) -> Vec<String> {
 /// optional ones.
 fn declared_edges() -> Vec<DependencyEdge> {
     let manifest_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
-    let arguments = [
+    let cargo_arguments = [
         "metadata",
         "--format-version=1",
         "--no-deps",
@@ -161,7 +161,7 @@ fn declared_edges() -> Vec<DependencyEdge> {
         manifest_path,
     ];
     let output = Command::new(env!("CARGO"))
-        .args(arguments)
+        .args(cargo_arguments)
         .output()
         .expect("failed to run cargo metadata");
     assert!(
@@ -224,8 +224,16 @@ fn forbidden_dependency_is_detected() {
         ("client", "gateway", "client must not depend on gateway"),
         ("cli", "chaos", "cli must not depend on chaos"),
         ("python", "gateway", "python must not depend on gateway"),
-        ("cli", "pyo3", "cli must not use pyo3: it is allowed only in python"),
-        ("node", "s3s", "node must not use s3s: it is allowed only in s3, admin"),
+        (
+            "cli",
+            "pyo3",
+            "cli must not use pyo3: it is allowed only in python",
+        ),
+        (
+            "node",
+            "s3s",
+            "node must not use s3s: it is allowed only in s3, admin",
+        ),
         (
             "attic",
             "types",

@@ -21,7 +21,7 @@ pub fn read_workspace_files(wanted_extension: &str) -> Vec<(String, String)> {
             .expect("failed to list a workspace directory")
             .map(|entry| entry.expect("failed to read a directory entry").path())
         {
-            let name = entry_path
+            let entry_name = entry_path
                 .file_name()
                 .unwrap_or_default()
                 .to_string_lossy()
@@ -29,24 +29,24 @@ pub fn read_workspace_files(wanted_extension: &str) -> Vec<(String, String)> {
             // Skip build output: `node_modules` and `target`. A `target` directory inside `src` is
             // a Rust module, and is not skipped.
             let is_build_output =
-                name == "node_modules" || (name == "target" && !dir.ends_with("src"));
+                entry_name == "node_modules" || (entry_name == "target" && !dir.ends_with("src"));
             if entry_path.is_dir()
                 && !is_build_output
-                && !name.starts_with('.')
-                && !name.starts_with("tenfour-data")
+                && !entry_name.starts_with('.')
+                && !entry_name.starts_with("tenfour-data")
             {
                 pending_dirs.push(entry_path);
             } else if entry_path
                 .extension()
                 .is_some_and(|extension| extension == wanted_extension)
             {
-                let path = entry_path
+                let relative_path = entry_path
                     .strip_prefix(workspace_root())
                     .expect("the path should be inside the workspace")
                     .to_string_lossy()
                     .into_owned();
                 matching_files.push((
-                    path,
+                    relative_path,
                     fs::read_to_string(&entry_path).expect("failed to read a workspace file"),
                 ));
             }
@@ -93,7 +93,7 @@ fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
         .next_back()
         .is_some_and(|last_char| last_char.is_alphanumeric() || last_char == '_');
     if text.starts_with('"') {
-        return Some(quoted_len(text, '"'));
+        return Some(quoted_literal_len(text, '"'));
     }
     let hash_count = text
         .strip_prefix('r')
@@ -115,11 +115,11 @@ fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
     // `'x'` and `'\t'` are character literals, but `'name` is a lifetime.
     let mut chars = text.strip_prefix('\'')?.chars();
     let (first_char, second_char) = (chars.next()?, chars.next()?);
-    (first_char == '\\' || second_char == '\'').then(|| quoted_len(text, '\''))
+    (first_char == '\\' || second_char == '\'').then(|| quoted_literal_len(text, '\''))
 }
 
 /// Returns the length of a quoted literal that may contain backslash escapes.
-fn quoted_len(text: &str, quote: char) -> usize {
+fn quoted_literal_len(text: &str, quote: char) -> usize {
     let mut is_escaped = false;
     for (offset, ch) in text.char_indices().skip(1) {
         match ch {

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The only places where `unsafe` code is allowed, with the reasons.
-const UNSAFE_ALLOWED: &[(&str, &str)] = &[
+const UNSAFE_ALLOWED_PATHS: &[(&str, &str)] = &[
     ("rdma/src/verbs", "libibverbs"),
     ("rdma/src/shm", "mapped memory of other processes"),
     (
@@ -39,7 +39,7 @@ fn has_word(text: &str, word: &str) -> bool {
 fn lint_violations(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split_code_and_comments(text);
     let mut violations = Vec::new();
-    let is_unsafe_allowed = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
+    let is_unsafe_allowed = UNSAFE_ALLOWED_PATHS.iter().any(|(prefix, _)| {
         path.strip_prefix(prefix)
             .is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     });
@@ -75,7 +75,7 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
 /// document's directory. A path in backticks is resolved from the workspace root. It is included
 /// only if it starts with a crate's directory.
 fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
-    let dir = workspace_root()
+    let document_dir = workspace_root()
         .join(document_path)
         .parent()
         .map(Path::to_path_buf)
@@ -84,9 +84,9 @@ fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
         .split("](")
         .skip(1)
         .filter_map(|tail| tail.split([')', '#', ' ']).next());
-    let link_targets = link_targets
+    let linked_paths = link_targets
         .filter(|link| !link.is_empty() && !link.contains(':'))
-        .map(|link| dir.join(link));
+        .map(|link| document_dir.join(link));
     let is_workspace_path = |code_span: &&str| {
         code_span
             .chars()
@@ -99,13 +99,13 @@ fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
                     .is_file()
             })
     };
-    let quoted_paths = text
+    let backticked_paths = text
         .split('`')
         .skip(1)
         .step_by(2)
         .filter(is_workspace_path)
         .map(|path| workspace_root().join(path));
-    link_targets.chain(quoted_paths).collect()
+    linked_paths.chain(backticked_paths).collect()
 }
 
 #[test]
@@ -155,9 +155,9 @@ fn file_stems(dir: &str) -> BTreeSet<String> {
 /// target is never fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
-    let manifest = fs::read_to_string(workspace_root().join("fuzz/Cargo.toml"))
+    let fuzz_cargo_toml = fs::read_to_string(workspace_root().join("fuzz/Cargo.toml"))
         .expect("failed to read fuzz/Cargo.toml");
-    let fuzz_targets = manifest.lines().filter_map(|line| {
+    let fuzz_targets = fuzz_cargo_toml.lines().filter_map(|line| {
         line.strip_prefix("path = \"fuzz_targets/")?
             .strip_suffix(".rs\"")
     });

@@ -2,7 +2,7 @@
 //! changes for the caller to commit.
 
 use super::Directory;
-use super::changes::{Changes, CreationInfo};
+use super::changes::{CreationInfo, DirectoryChanges};
 use super::documents::{Account, Document as _, OidcProvider};
 use super::error::IamError;
 use super::names::check_tags;
@@ -74,7 +74,7 @@ impl Directory {
     }
 
     /// Sets or removes the account alias.
-    pub fn set_account_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
+    pub fn set_account_alias(&self, alias: Option<&str>) -> Result<DirectoryChanges, IamError> {
         let is_allowed_byte =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if alias.is_some_and(|alias| {
@@ -83,7 +83,7 @@ impl Directory {
             let message = "An account alias must be 3 to 63 lower-case letters, digits or hyphens.";
             return Err(IamError::ValidationError(message.to_owned()));
         }
-        Changes::put(&Account {
+        DirectoryChanges::put_document(&Account {
             alias: alias.map(str::to_owned),
         })
     }
@@ -105,7 +105,7 @@ impl Directory {
         thumbprints: BTreeSet<String>,
         tags: BTreeMap<String, String>,
         creation: &CreationInfo,
-    ) -> Result<(Changes, OidcProvider), IamError> {
+    ) -> Result<(DirectoryChanges, OidcProvider), IamError> {
         let name = provider_name_from_url(url)?.to_owned();
         let provider = OidcProvider {
             name,
@@ -129,7 +129,7 @@ impl Directory {
                 PROVIDERS_MAX,
             ));
         }
-        Ok((Changes::put(&provider)?, provider))
+        Ok((DirectoryChanges::put_document(&provider)?, provider))
     }
 
     /// Changes the client ids, thumbprints or tags of a provider.
@@ -137,14 +137,14 @@ impl Directory {
         &self,
         arn: &str,
         modify: impl FnOnce(&mut OidcProvider),
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut provider = self.provider(arn)?.clone();
         modify(&mut provider);
         validate_provider(&provider)?;
-        Changes::put(&provider)
+        DirectoryChanges::put_document(&provider)
     }
 
-    pub fn delete_provider(&self, arn: &str) -> Result<Changes, IamError> {
-        Ok(Changes::remove(self.provider(arn)?))
+    pub fn delete_provider(&self, arn: &str) -> Result<DirectoryChanges, IamError> {
+        Ok(DirectoryChanges::remove_document(self.provider(arn)?))
     }
 }

@@ -9,7 +9,7 @@ use super::error::IamError;
 
 /// A set of changes to commit atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Changes {
+pub struct DirectoryChanges {
     /// New document texts, by document key. `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
     /// Changes to access keys, by access key id.
@@ -39,14 +39,14 @@ pub struct CreationInfo {
     pub unique_id: String,
 }
 
-impl Changes {
+impl DirectoryChanges {
     /// Creates or replaces one document.
-    pub(super) fn put<D: Document>(document: &D) -> Result<Self, IamError> {
+    pub(super) fn put_document<D: Document>(document: &D) -> Result<Self, IamError> {
         Self::default().and_put(document)
     }
 
     /// Removes one document.
-    pub(super) fn remove<D: Document>(document: &D) -> Self {
+    pub(super) fn remove_document<D: Document>(document: &D) -> Self {
         Self::default().and_remove::<D>(document.name())
     }
 
@@ -65,10 +65,10 @@ impl Changes {
 
     pub(super) fn and_change_access_key(
         mut self,
-        access_key: &str,
+        access_key_id: &str,
         change: AccessKeyChange,
     ) -> Self {
-        self.access_keys.push((access_key.to_owned(), change));
+        self.access_keys.push((access_key_id.to_owned(), change));
         self
     }
 }

@@ -244,7 +244,7 @@ impl Document for Account {
 
 impl ManagedPolicy {
     /// Returns the JSON policy text of the default version.
-    pub fn text(&self) -> &str {
+    pub fn default_version_text(&self) -> &str {
         self.versions
             .get(&self.default)
             .map_or("", |version| version.text.as_str())

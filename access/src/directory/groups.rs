@@ -2,7 +2,7 @@
 //! group's document does not list its members.
 
 use super::Directory;
-use super::changes::{Changes, CreationInfo};
+use super::changes::{CreationInfo, DirectoryChanges};
 use super::documents::{Group, User, document_key};
 use super::error::IamError;
 use super::names::{self, GROUP_OR_POLICY_NAME_CHARS_MAX};
@@ -36,7 +36,7 @@ impl Directory {
         &self,
         spec: EntitySpec<'_>,
         creation: &CreationInfo,
-    ) -> Result<(Changes, Group), IamError> {
+    ) -> Result<(DirectoryChanges, Group), IamError> {
         let entity = spec.into_entity(
             "groupName",
             GROUP_OR_POLICY_NAME_CHARS_MAX,
@@ -48,7 +48,7 @@ impl Directory {
             entity,
             ..Group::default()
         };
-        Ok((Changes::put(&group)?, group))
+        Ok((DirectoryChanges::put_document(&group)?, group))
     }
 
     fn check_group_name_free(&self, name: &str) -> Result<(), IamError> {
@@ -66,7 +66,7 @@ impl Directory {
         name: &str,
         new_name: Option<&str>,
         new_path: Option<&str>,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut group = self.group(name)?.clone();
         if let Some(new_path) = new_path {
             names::check_path(new_path)?;
@@ -80,10 +80,10 @@ impl Directory {
         let has_document_key_changed =
             document_key::<Group>(&old_name) != document_key::<Group>(&group.entity.name);
         if !has_document_key_changed {
-            return Changes::put(&group);
+            return DirectoryChanges::put_document(&group);
         }
         self.check_group_name_free(&group.entity.name)?;
-        let mut changes = Changes::default()
+        let mut changes = DirectoryChanges::default()
             .and_remove::<Group>(&old_name)
             .and_put(&group)?;
         for member in self.group_members(self.group(name)?) {
@@ -96,7 +96,7 @@ impl Directory {
     }
 
     /// Deletes a group. Fails if it still has members or policies.
-    pub fn delete_group(&self, name: &str) -> Result<Changes, IamError> {
+    pub fn delete_group(&self, name: &str) -> Result<DirectoryChanges, IamError> {
         let group = self.group(name)?;
         let required_step = if self.group_members(group).next().is_some() {
             "remove users from group"
@@ -105,7 +105,7 @@ impl Directory {
         } else if !group.rights.attached.is_empty() {
             "detach all policies"
         } else {
-            return Ok(Changes::remove(group));
+            return Ok(DirectoryChanges::remove_document(group));
         };
         Err(IamError::DeleteConflict(format!(
             "Cannot delete entity, must {required_step} first."

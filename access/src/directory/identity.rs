@@ -35,18 +35,18 @@ pub struct Identity {
     /// The id that is recorded as the owner of this identity's buckets. It is the id of an access
     /// key. `None` for roles and for users created through the IAM API. Their buckets belong to
     /// root, the equivalent of the AWS account.
-    pub owner: Option<String>,
+    pub canonical_id: Option<String>,
 }
 
 impl Identity {
     fn new(principal: Principal) -> Self {
-        let bucket_owner_id = principal.canonical_id.clone();
+        let canonical_id = principal.canonical_id.clone();
         Self {
             principal,
             identity_policies: Vec::new(),
             permissions_boundary: None,
             session_policies: Vec::new(),
-            owner: bucket_owner_id,
+            canonical_id,
         }
     }
 
@@ -58,19 +58,19 @@ impl Identity {
             role_arn: None,
             issuer: None,
             id: access_key.to_owned(),
-            name: None,
+            user_name: None,
             canonical_id: Some(access_key.to_owned()),
         })
     }
 
-    fn user(user: &User) -> Self {
+    fn for_user(user: &User) -> Self {
         Self::new(Principal {
             kind: PrincipalKind::User,
             arn: user.arn(),
             role_arn: None,
             issuer: None,
             id: user.entity.id.clone(),
-            name: Some(user.entity.name.clone()),
+            user_name: Some(user.entity.name.clone()),
             canonical_id: user.owner.clone(),
         })
     }
@@ -150,19 +150,19 @@ impl Directory {
     }
 
     fn build_user_identity(&self, user: &User) -> Option<Identity> {
-        let mut policies =
+        let mut identity_policies =
             self.compile_policies(&user.rights, &format!("user {}", user.entity.name))?;
         for group_name in &user.groups {
             let DocumentEntry { document, compiled } = self.groups.get(group_name)?;
             let holder_label = format!("group {}", document.entity.name);
             let compile = || self.compile_policies(&document.rights, &holder_label);
-            policies.extend(compiled.get_or_init(&self.snapshot_token, compile)?);
+            identity_policies.extend(compiled.get_or_init(&self.snapshot_token, compile)?);
         }
-        let boundary = self.compile_boundary(user.boundary.as_deref())?;
+        let permissions_boundary = self.compile_boundary(user.boundary.as_deref())?;
         Some(Identity {
-            identity_policies: policies,
-            permissions_boundary: boundary,
-            ..Identity::user(user)
+            identity_policies,
+            permissions_boundary,
+            ..Identity::for_user(user)
         })
     }
 
@@ -174,7 +174,7 @@ impl Directory {
             .role_arn
             .as_ref()
             .and_then(|arn| arn.rsplit('/').next());
-        let entity = match (role_name, &principal.name) {
+        let entity = match (role_name, &principal.user_name) {
             (Some(role_name), _) => &self.role(role_name).ok()?.entity,
             (None, Some(user_name)) => &self.user(user_name).ok()?.entity,
             (None, None) => return None,
@@ -218,14 +218,18 @@ impl Directory {
 
     /// Returns the identity of a federated user. It inherits the policies and bucket ownership of
     /// its issuer, which is the user who requested the token.
-    fn federated_identity(&self, access_key: &str, federated_user_name: &str) -> Option<Identity> {
-        let issuer_identity = (*self.identity_for_key(access_key)?).clone();
+    fn federated_identity(
+        &self,
+        issuer_access_key: &str,
+        federated_user_name: &str,
+    ) -> Option<Identity> {
+        let issuer_identity = (*self.identity_for_key(issuer_access_key)?).clone();
         let principal = Principal {
             kind: PrincipalKind::FederatedUser,
             arn: format!("arn:aws:sts::{ACCOUNT_ID}:federated-user/{federated_user_name}"),
             role_arn: None,
             id: format!("{ACCOUNT_ID}:{federated_user_name}"),
-            name: None,
+            user_name: None,
             canonical_id: issuer_identity.principal.canonical_id.clone(),
             issuer: Some(Arc::new(issuer_identity.principal.clone())),
         };
@@ -254,15 +258,15 @@ impl Directory {
                 role_arn: Some(document.arn()),
                 issuer: None,
                 id: String::new(),
-                name: None,
+                user_name: None,
                 canonical_id: None,
             };
-            let policies =
+            let identity_policies =
                 self.compile_policies(&document.rights, &format!("role {}", document.entity.name))?;
-            let boundary = self.compile_boundary(document.boundary.as_deref())?;
+            let permissions_boundary = self.compile_boundary(document.boundary.as_deref())?;
             Some(Arc::new(Identity {
-                identity_policies: policies,
-                permissions_boundary: boundary,
+                identity_policies,
+                permissions_boundary,
                 ..Identity::new(principal)
             }))
         };
@@ -305,7 +309,10 @@ impl Directory {
     fn compile_managed_policy(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
         let DocumentEntry { document, compiled } = self.policy_entry(arn)?;
         compiled.get_or_init(&self.snapshot_token, || {
-            compile_identity_policy(format!("policy {}", document.entity.name), document.text())
+            compile_identity_policy(
+                format!("policy {}", document.entity.name),
+                document.default_version_text(),
+            )
         })
     }
 }

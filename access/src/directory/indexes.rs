@@ -27,11 +27,11 @@ impl MultiMap {
 
 /// Indexes that avoid scanning all users. User and group names are stored in lower case.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Indexes {
+pub(super) struct DirectoryIndexes {
     /// All access keys, by access key id.
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
-    pub(super) users_by_key: MultiMap,
+    pub(super) users_by_access_key: MultiMap,
     /// Maps a name to the unlisted keys whose implicit user could get that name. Each key is
     /// entered under both its display name and its id.
     pub(super) unlisted_keys_by_name: MultiMap,
@@ -52,7 +52,7 @@ pub(super) struct StoredCredential {
     pub(super) is_root: bool,
 }
 
-impl Indexes {
+impl DirectoryIndexes {
     pub(super) fn credential<'a>(&'a self, access_key: &'a str) -> Option<Credential<'a>> {
         let StoredCredential {
             display_name,
@@ -71,7 +71,7 @@ impl Indexes {
     pub(super) fn is_unlisted(&self, credential: &Credential<'_>) -> bool {
         !credential.is_root
             && self
-                .users_by_key
+                .users_by_access_key
                 .get(credential.access_key)
                 .next()
                 .is_none()
@@ -79,7 +79,7 @@ impl Indexes {
 
     pub(super) fn update_user_indexes(&mut self, user_name: &str, user: &User, is_added: bool) {
         user.all_access_keys().for_each(|access_key| {
-            self.users_by_key
+            self.users_by_access_key
                 .set_pair_presence(access_key, user_name, is_added);
         });
         user.groups.iter().for_each(|group_name| {
@@ -97,19 +97,21 @@ impl Indexes {
     ) {
         let attachments = policy_set.attached.iter().map(|arn| (arn, false));
         for (arn, is_boundary) in attachments.chain(boundary_arn.map(|arn| (arn, true))) {
-            let mut counts = self.policy_usage.get(arn).copied().unwrap_or_default();
-            let count = if is_boundary {
-                &mut counts.1
+            let mut usage_counts = self.policy_usage.get(arn).copied().unwrap_or_default();
+            let count_to_update = if is_boundary {
+                &mut usage_counts.1
             } else {
-                &mut counts.0
+                &mut usage_counts.0
             };
-            *count = if is_added {
-                *count + 1
+            *count_to_update = if is_added {
+                *count_to_update + 1
             } else {
-                count.saturating_sub(1)
+                count_to_update.saturating_sub(1)
             };
-            self.policy_usage
-                .insert_or_remove(arn.clone(), (counts != (0, 0)).then_some(counts));
+            self.policy_usage.insert_or_remove(
+                arn.clone(),
+                (usage_counts != (0, 0)).then_some(usage_counts),
+            );
         }
     }
 }

@@ -4,11 +4,11 @@
 //! to an *implicit user*, which has no stored document until the user is first modified. The key's
 //! id becomes that user's *canonical id*, which is recorded as the owner of the user's buckets.
 
-use super::changes::{AccessKeyChange, Changes, CreationInfo};
+use super::changes::{AccessKeyChange, CreationInfo, DirectoryChanges};
 use super::documents::{Entity, User};
 use super::error::IamError;
 use super::identity::Identity;
-use super::indexes::Indexes;
+use super::indexes::DirectoryIndexes;
 use super::names::is_valid_user_name;
 use super::{Credential, Directory, KeyHolder};
 use std::collections::BTreeMap;
@@ -35,9 +35,11 @@ impl User {
 
     /// Returns the user's access keys, including the retired one, if any.
     pub fn all_access_keys(&self) -> impl Iterator<Item = &String> {
-        self.keys
-            .keys()
-            .chain(self.owner.iter().filter(|owner| self.is_retired_key(owner)))
+        self.keys.keys().chain(
+            self.owner
+                .iter()
+                .filter(|canonical_id| self.is_retired_key(canonical_id)),
+        )
     }
 }
 
@@ -50,26 +52,31 @@ impl Directory {
     pub(super) fn resolve_key_holders(
         &mut self,
         credentials: &[Credential<'_>],
-        indexes: &Indexes,
+        indexes: &DirectoryIndexes,
     ) {
         let mut display_name_counts: BTreeMap<String, usize> = BTreeMap::new();
-        for credential in credentials.iter().filter(|key| indexes.is_unlisted(key)) {
+        for credential in credentials
+            .iter()
+            .filter(|credential| indexes.is_unlisted(credential))
+        {
             *display_name_counts
                 .entry(credential.display_name.to_ascii_lowercase())
                 .or_default() += 1;
         }
         for credential in credentials {
             let lowercase_display_name = credential.display_name.to_ascii_lowercase();
-            let user_name = if credential.is_root {
+            let user_map_key = if credential.is_root {
                 self.root_identities.insert(
                     credential.access_key.to_owned(),
                     Arc::new(Identity::root(credential.access_key)),
                 );
                 None
-            } else if let Some(lowercase_display_name) =
-                indexes.users_by_key.get(credential.access_key).last()
+            } else if let Some(listed_user_name) = indexes
+                .users_by_access_key
+                .get(credential.access_key)
+                .last()
             {
-                Some(lowercase_display_name.clone())
+                Some(listed_user_name.clone())
             } else if indexes
                 .unparsable_users
                 .contains_key(&lowercase_display_name)
@@ -92,17 +99,16 @@ impl Directory {
                     credential.access_key,
                 ))
             };
-            let user_entry = user_name
+            let user_entry = user_map_key
                 .as_ref()
                 .and_then(|lowercase_display_name| self.users.get(lowercase_display_name));
-            let is_retired = user_entry.is_some_and(|user_entry| {
-                user_entry.document.is_retired_key(credential.access_key)
-            });
+            let is_retired = user_entry
+                .is_some_and(|entry| entry.document.is_retired_key(credential.access_key));
             let key_holder = KeyHolder {
-                user_map_key: user_name,
+                user_map_key,
                 is_enabled: credential.is_enabled && !is_retired,
             };
-            self.key_holders
+            self.holders_by_access_key
                 .insert(credential.access_key.to_owned(), key_holder);
         }
     }
@@ -122,23 +128,23 @@ impl Directory {
             owner: Some(access_key.to_owned()),
             ..User::default()
         };
-        let mut map_key = name.to_ascii_lowercase();
-        if self.users.contains_key(&map_key) {
+        let mut user_map_key = name.to_ascii_lowercase();
+        if self.users.contains_key(&user_map_key) {
             // The map key is taken. That happens if two implicit users are named after access key
             // ids that differ only in case. Append the exact id to make the map key unique. The
             // result cannot collide with an ordinary map key, because `KEY` is in upper case.
-            map_key = format!("{map_key}/KEY/{access_key}");
+            user_map_key = format!("{user_map_key}/KEY/{access_key}");
         }
-        self.users.insert(map_key.clone(), user.into());
+        self.users.insert(user_map_key.clone(), user.into());
         self.indexes
             .implicit_user_by_key
-            .insert(access_key.to_owned(), map_key.clone());
-        map_key
+            .insert(access_key.to_owned(), user_map_key.clone());
+        user_map_key
     }
 
     /// Returns the user that holds a key, or `None` for root's keys and unknown keys.
     pub fn user_for_key(&self, access_key: &str) -> Option<&User> {
-        let key_holder = self.key_holders.get(access_key)?;
+        let key_holder = self.holders_by_access_key.get(access_key)?;
         self.users
             .get(key_holder.user_map_key.as_ref()?)
             .map(|entry| &entry.document)
@@ -156,12 +162,12 @@ impl Directory {
     pub(super) fn existing_key_ids<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
         user.all_access_keys()
             .map(String::as_str)
-            .filter(|key| self.key_holders.contains_key(*key))
+            .filter(|access_key| self.holders_by_access_key.contains_key(*access_key))
     }
 
     pub fn user_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = AccessKeyInfo<'a>> {
         user.keys.iter().filter_map(|(access_key, created_s)| {
-            let is_enabled = self.key_holders.get(access_key)?.is_enabled;
+            let is_enabled = self.holders_by_access_key.get(access_key)?.is_enabled;
             Some(AccessKeyInfo {
                 access_key,
                 is_enabled,
@@ -184,7 +190,7 @@ impl Directory {
         user_name: &str,
         access_key: &str,
         creation: &CreationInfo,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut user = self.user(user_name)?.clone();
         if self.user_keys(&user).count() >= KEYS_PER_USER_MAX {
             return Err(IamError::quota_exceeded(
@@ -192,16 +198,18 @@ impl Directory {
                 KEYS_PER_USER_MAX,
             ));
         }
-        if self.key_holders.contains_key(access_key) {
+        if self.holders_by_access_key.contains_key(access_key) {
             return Err(IamError::EntityAlreadyExists(format!(
                 "The access key {access_key} already exists."
             )));
         }
         user.keys.insert(access_key.to_owned(), creation.now_s);
-        Ok(Changes::put(&user)?.and_change_access_key(
-            access_key,
-            AccessKeyChange::Create(user.entity.name.clone()),
-        ))
+        Ok(
+            DirectoryChanges::put_document(&user)?.and_change_access_key(
+                access_key,
+                AccessKeyChange::Create(user.entity.name.clone()),
+            ),
+        )
     }
 
     /// Enables or disables an access key.
@@ -210,9 +218,9 @@ impl Directory {
         user_name: &str,
         access_key: &str,
         is_enabled: bool,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         self.user_with_key(user_name, access_key)?;
-        Ok(Changes::default()
+        Ok(DirectoryChanges::default()
             .and_change_access_key(access_key, AccessKeyChange::SetEnabled(is_enabled)))
     }
 
@@ -228,10 +236,10 @@ impl Directory {
         user_name: &str,
         access_key: &str,
         key_owns_buckets: bool,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut user = self.user_with_key(user_name, access_key)?.clone();
-        let is_owner_id = user.owner.as_deref() == Some(access_key);
-        if key_owns_buckets && !is_owner_id {
+        let is_canonical_id = user.owner.as_deref() == Some(access_key);
+        if key_owns_buckets && !is_canonical_id {
             let message = format!(
                 "Cannot delete the access key {access_key} because it owns buckets. Delete the buckets \
                  first, deactivate the key instead, or transfer the buckets to root with `tenfour admin \
@@ -240,18 +248,18 @@ impl Directory {
             return Err(IamError::DeleteConflict(message));
         }
         user.keys.remove(access_key);
-        let change = if is_owner_id {
+        let change = if is_canonical_id {
             AccessKeyChange::Retire
         } else {
             AccessKeyChange::Remove
         };
-        Ok(Changes::put(&user)?.and_change_access_key(access_key, change))
+        Ok(DirectoryChanges::put_document(&user)?.and_change_access_key(access_key, change))
     }
 
     fn user_with_key(&self, user_name: &str, access_key: &str) -> Result<&User, IamError> {
         let user = self.user(user_name)?;
-        let has_key =
-            user.keys.contains_key(access_key) && self.key_holders.contains_key(access_key);
+        let has_key = user.keys.contains_key(access_key)
+            && self.holders_by_access_key.contains_key(access_key);
         has_key
             .then_some(user)
             .ok_or_else(|| no_such_key_error(access_key))

@@ -23,7 +23,7 @@ mod tests;
 mod update;
 mod users;
 
-pub use changes::{AccessKeyChange, Changes, CreationInfo};
+pub use changes::{AccessKeyChange, CreationInfo, DirectoryChanges};
 pub use documents::{
     Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicySet, PolicyVersion, Role,
     User, document_key,
@@ -39,7 +39,7 @@ pub use users::EntitySpec;
 
 use crate::{NamedPolicy, Session};
 use identity::SessionCache;
-use indexes::Indexes;
+use indexes::DirectoryIndexes;
 use std::sync::{Arc, PoisonError, RwLock};
 use tenfour_types::SharedMap;
 
@@ -94,22 +94,22 @@ impl<D, C> From<D> for DocumentEntry<D, C> {
 }
 
 /// Entries keyed by lower-case name.
-type Entries<D, C> = SharedMap<String, DocumentEntry<D, C>>;
+type EntriesByName<D, C> = SharedMap<String, DocumentEntry<D, C>>;
 
 type PolicyEntry = DocumentEntry<ManagedPolicy, Option<Arc<NamedPolicy>>>;
 
 /// An immutable snapshot of all identities in the cluster.
 #[derive(Debug, Default)]
 pub struct Directory {
-    users: Entries<User, Option<Arc<Identity>>>,
-    groups: Entries<Group, Option<Vec<Arc<NamedPolicy>>>>,
-    roles: Entries<Role, Option<Arc<Identity>>>,
-    policies: SharedMap<String, PolicyEntry>,
+    users: EntriesByName<User, Option<Arc<Identity>>>,
+    groups: EntriesByName<Group, Option<Vec<Arc<NamedPolicy>>>>,
+    roles: EntriesByName<Role, Option<Arc<Identity>>>,
+    customer_policies: SharedMap<String, PolicyEntry>,
     providers: SharedMap<String, OidcProvider>,
     account: Account,
-    key_holders: SharedMap<String, KeyHolder>,
+    holders_by_access_key: SharedMap<String, KeyHolder>,
     root_identities: SharedMap<String, Arc<Identity>>,
-    indexes: Indexes,
+    indexes: DirectoryIndexes,
     snapshot_token: SnapshotToken,
     session_cache: SessionCache,
 }
@@ -127,7 +127,7 @@ impl Directory {
     /// Returns the identity of an access key, or `None` if the key is unknown or disabled.
     pub fn identity_for_key(&self, access_key: &str) -> Option<Arc<Identity>> {
         let key_holder = self
-            .key_holders
+            .holders_by_access_key
             .get(access_key)
             .filter(|key_holder| key_holder.is_enabled)?;
         match &key_holder.user_map_key {

@@ -14,8 +14,8 @@ const PATH_CHARS_MAX: usize = 512;
 const TAGS_MAX: usize = 50;
 
 fn is_valid_name(name: &str, max_len: usize) -> bool {
-    let is_allowed_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed_char)
+    let is_allowed_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
+    (1..=max_len).contains(&name.len()) && name.bytes().all(is_allowed_byte)
 }
 
 pub fn is_valid_user_name(name: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Inline and attached policies of users, groups and roles.
 
 use super::Directory;
-use super::changes::Changes;
+use super::changes::DirectoryChanges;
 use super::documents::PolicySet;
 use super::error::IamError;
 use super::names::{self, GROUP_OR_POLICY_NAME_CHARS_MAX};
@@ -21,7 +21,7 @@ pub enum PolicyHolder<'a> {
 
 impl PolicyHolder<'_> {
     /// Returns the entity type as used in responses and errors.
-    pub fn kind(self) -> &'static str {
+    pub fn entity_type(self) -> &'static str {
         match self {
             Self::User(_) => "user",
             Self::Group(_) => "group",
@@ -51,22 +51,22 @@ impl Directory {
         &self,
         holder: PolicyHolder<'_>,
         modify: impl FnOnce(&mut PolicySet) -> Result<(), IamError>,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         match holder {
             PolicyHolder::User(name) => {
                 let mut user = self.user(name)?.clone();
                 modify(&mut user.rights)?;
-                Changes::put(&user)
+                DirectoryChanges::put_document(&user)
             }
             PolicyHolder::Group(name) => {
                 let mut group = self.group(name)?.clone();
                 modify(&mut group.rights)?;
-                Changes::put(&group)
+                DirectoryChanges::put_document(&group)
             }
             PolicyHolder::Role(name) => {
                 let mut role = self.role(name)?.clone();
                 modify(&mut role.rights)?;
-                Changes::put(&role)
+                DirectoryChanges::put_document(&role)
             }
         }
     }
@@ -76,12 +76,12 @@ impl Directory {
         holder: PolicyHolder<'_>,
         policy_name: &str,
     ) -> Result<&str, IamError> {
-        let policy = self
+        let policy_text = self
             .policy_set_of(holder)?
             .inline
             .get(policy_name)
             .map(String::as_str);
-        policy.ok_or_else(|| no_such_policy_error(holder, policy_name))
+        policy_text.ok_or_else(|| no_such_policy_error(holder, policy_name))
     }
 
     /// Creates or replaces an inline policy.
@@ -89,14 +89,14 @@ impl Directory {
         &self,
         holder: PolicyHolder<'_>,
         policy_name: &str,
-        text: &str,
-    ) -> Result<Changes, IamError> {
+        policy_text: &str,
+    ) -> Result<DirectoryChanges, IamError> {
         names::check_name("policyName", policy_name, GROUP_OR_POLICY_NAME_CHARS_MAX)?;
         self.update_policy_set(holder, |policy_set| {
-            Policy::parse_identity(text)?;
+            Policy::parse_identity(policy_text)?;
             policy_set
                 .inline
-                .insert(policy_name.to_owned(), text.to_owned());
+                .insert(policy_name.to_owned(), policy_text.to_owned());
             let max_chars = holder.max_inline_policy_chars();
             if policy_set
                 .inline
@@ -107,7 +107,7 @@ impl Directory {
             {
                 let message = format!(
                     "Maximum policy size of {max_chars} bytes exceeded for {}",
-                    holder.kind()
+                    holder.entity_type()
                 );
                 return Err(IamError::LimitExceeded(message));
             }
@@ -119,7 +119,7 @@ impl Directory {
         &self,
         holder: PolicyHolder<'_>,
         policy_name: &str,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         self.update_policy_set(holder, |policy_set| {
             match policy_set.inline.remove(policy_name) {
                 Some(_) => Ok(()),
@@ -132,7 +132,7 @@ impl Directory {
         &self,
         holder: PolicyHolder<'_>,
         policy_arn: &str,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let policy_arn = self.check_attachable_arn(policy_arn)?;
         self.update_policy_set(holder, |policy_set| {
             policy_set.attached.insert(policy_arn);
@@ -150,7 +150,7 @@ impl Directory {
         &self,
         holder: PolicyHolder<'_>,
         policy_arn: &str,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         self.update_policy_set(holder, |policy_set| {
             if policy_set.attached.remove(policy_arn) {
                 return Ok(());
@@ -165,6 +165,6 @@ impl Directory {
 fn no_such_policy_error(holder: PolicyHolder<'_>, policy_name: &str) -> IamError {
     IamError::NoSuchEntity(format!(
         "The {} policy with name {policy_name} cannot be found.",
-        holder.kind()
+        holder.entity_type()
     ))
 }

@@ -1,6 +1,6 @@
 //! Managed policies, both built-in and customer managed, and their versions.
 
-use super::changes::{Changes, CreationInfo};
+use super::changes::{CreationInfo, DirectoryChanges};
 use super::documents::{Document as _, Entity, ManagedPolicy, PolicyVersion};
 use super::error::IamError;
 use super::names::{GROUP_OR_POLICY_NAME_CHARS_MAX, check_tags};
@@ -32,7 +32,7 @@ fn builtin_to_managed_policy(policy: &BuiltinPolicy) -> ManagedPolicy {
         ..Entity::default()
     };
     let version = PolicyVersion {
-        text: policy.text.to_owned(),
+        text: policy.policy_json.to_owned(),
         created_s: 0,
     };
     ManagedPolicy {
@@ -56,7 +56,7 @@ fn check_policy_text(text: &str) -> Result<(), IamError> {
     Ok(())
 }
 
-fn not_found_error(arn: &str) -> IamError {
+fn no_such_policy_error(arn: &str) -> IamError {
     IamError::NoSuchEntity(format!("Policy {arn} was not found."))
 }
 
@@ -73,14 +73,14 @@ impl Directory {
             .strip_prefix(ACCOUNT_ID)?
             .strip_prefix(":policy/")?;
         let name = path_and_name.rsplit('/').next()?.to_ascii_lowercase();
-        self.policies
+        self.customer_policies
             .get(&name)
             .filter(|entry| entry.document.arn() == arn)
     }
 
     /// Returns the customer managed policies.
     pub fn customer_policies(&self) -> impl Iterator<Item = &ManagedPolicy> {
-        self.policies.values().map(|entry| &entry.document)
+        self.customer_policies.values().map(|entry| &entry.document)
     }
 
     /// Returns the customer managed and built-in policies.
@@ -92,7 +92,7 @@ impl Directory {
     pub fn managed_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         self.policy_entry(arn)
             .map(|entry| &entry.document)
-            .ok_or_else(|| not_found_error(arn))
+            .ok_or_else(|| no_such_policy_error(arn))
     }
 
     /// Returns `arn` if it names an existing managed policy.
@@ -118,9 +118,9 @@ impl Directory {
         &self,
         spec: EntitySpec<'_>,
         description: Option<&str>,
-        text: &str,
+        policy_text: &str,
         creation: &CreationInfo,
-    ) -> Result<(Changes, ManagedPolicy), IamError> {
+    ) -> Result<(DirectoryChanges, ManagedPolicy), IamError> {
         let entity = spec.into_entity(
             "policyName",
             GROUP_OR_POLICY_NAME_CHARS_MAX,
@@ -128,9 +128,9 @@ impl Directory {
             creation,
         )?;
         check_description(description.unwrap_or_default())?;
-        check_policy_text(text)?;
+        check_policy_text(policy_text)?;
         if self
-            .policies
+            .customer_policies
             .contains_key(&entity.name.to_ascii_lowercase())
         {
             let message = format!(
@@ -140,7 +140,7 @@ impl Directory {
             return Err(IamError::EntityAlreadyExists(message));
         }
         let first_version = PolicyVersion {
-            text: text.to_owned(),
+            text: policy_text.to_owned(),
             created_s: creation.now_s,
         };
         let policy = ManagedPolicy {
@@ -152,19 +152,19 @@ impl Directory {
             next: 2,
             is_builtin: false,
         };
-        Ok((Changes::put(&policy)?, policy))
+        Ok((DirectoryChanges::put_document(&policy)?, policy))
     }
 
     /// Adds a version to a policy. Returns the changes and the new version number.
     pub fn add_policy_version(
         &self,
         arn: &str,
-        text: &str,
+        policy_text: &str,
         set_as_default: bool,
         creation: &CreationInfo,
-    ) -> Result<(Changes, u32), IamError> {
+    ) -> Result<(DirectoryChanges, u32), IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
-        check_policy_text(text)?;
+        check_policy_text(policy_text)?;
         if policy.versions.len() >= VERSIONS_MAX {
             let message = "A managed policy can have up to 5 versions. Before you create a new version, you \
                  must delete an existing version.";
@@ -176,14 +176,14 @@ impl Directory {
         policy.versions.insert(
             version_number,
             PolicyVersion {
-                text: text.to_owned(),
+                text: policy_text.to_owned(),
                 created_s: creation.now_s,
             },
         );
         if set_as_default {
             policy.default = version_number;
         }
-        Ok((Changes::put(&policy)?, version_number))
+        Ok((DirectoryChanges::put_document(&policy)?, version_number))
     }
 
     pub fn set_default_policy_version(
@@ -191,14 +191,14 @@ impl Directory {
         arn: &str,
         version_number: u32,
         creation: &CreationInfo,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
         if !policy.versions.contains_key(&version_number) {
             return Err(no_such_version_error(arn, version_number));
         }
         policy.default = version_number;
         policy.updated_s = creation.now_s;
-        Changes::put(&policy)
+        DirectoryChanges::put_document(&policy)
     }
 
     /// Deletes a version other than the default one.
@@ -206,7 +206,7 @@ impl Directory {
         &self,
         arn: &str,
         version_number: u32,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
         if policy.default == version_number {
             let message = "Cannot delete the default version of a policy.";
@@ -216,22 +216,22 @@ impl Directory {
             .versions
             .remove(&version_number)
             .ok_or_else(|| no_such_version_error(arn, version_number))?;
-        Changes::put(&policy)
+        DirectoryChanges::put_document(&policy)
     }
 
     pub fn update_policy_tags(
         &self,
         arn: &str,
         modify: impl FnOnce(&mut BTreeMap<String, String>),
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
         modify(&mut policy.entity.tags);
         check_tags(&policy.entity.tags)?;
-        Changes::put(&policy)
+        DirectoryChanges::put_document(&policy)
     }
 
     /// Deletes a policy. Fails if it is in use or has more than one version.
-    pub fn delete_policy(&self, arn: &str) -> Result<Changes, IamError> {
+    pub fn delete_policy(&self, arn: &str) -> Result<DirectoryChanges, IamError> {
         let policy = self.customer_policy(arn)?;
         let message = if self.policy_usage_counts(arn) != (0, 0) {
             "Cannot delete a policy attached to entities."
@@ -239,7 +239,7 @@ impl Directory {
             "This policy has more than one version. Before you delete a policy, you must delete \
              the policy's versions. The default version is deleted with the policy."
         } else {
-            return Ok(Changes::remove(policy));
+            return Ok(DirectoryChanges::remove_document(policy));
         };
         Err(IamError::DeleteConflict(message.to_owned()))
     }

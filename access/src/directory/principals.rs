@@ -26,8 +26,10 @@ enum ResolvedPrincipal {
 
 impl Directory {
     fn resolve_principal(&self, arn: &str) -> ResolvedPrincipal {
-        let mut parts = arn.splitn(6, ':').skip(4);
-        let (Some(ACCOUNT_ID), Some(resource)) = (parts.next(), parts.next()) else {
+        let mut account_and_resource = arn.splitn(6, ':').skip(4);
+        let (Some(ACCOUNT_ID), Some(resource)) =
+            (account_and_resource.next(), account_and_resource.next())
+        else {
             return ResolvedPrincipal::OtherAccount;
         };
         let (resource_type, path_and_name) = resource.split_once('/').unwrap_or_default();
@@ -79,10 +81,12 @@ impl Directory {
             .map(Document::arn)
     }
 
-    fn is_known_canonical_id(&self, id: &str) -> bool {
-        let has_canonical_id = |user: &super::User| user.owner.as_deref() == Some(id);
-        self.root_identities.contains_key(id)
-            || self.user_for_key(id).is_some_and(has_canonical_id)
+    fn is_known_canonical_id(&self, canonical_id: &str) -> bool {
+        let has_canonical_id = |user: &super::User| user.owner.as_deref() == Some(canonical_id);
+        self.root_identities.contains_key(canonical_id)
+            || self
+                .user_for_key(canonical_id)
+                .is_some_and(has_canonical_id)
             || self.users().any(has_canonical_id)
     }
 
@@ -177,10 +181,10 @@ impl Directory {
                 self.current_arn(arn, id).unwrap_or_else(|| id.clone()),
             )
         });
-        let changed_arns: PrincipalIds = current_arns
-            .filter(|(old_arn, new_arn)| old_arn != new_arn)
+        let replacements_by_arn: PrincipalIds = current_arns
+            .filter(|(old_arn, replacement)| old_arn != replacement)
             .collect();
-        let json = if changed_arns.is_empty() {
+        let json = if replacements_by_arn.is_empty() {
             None
         } else {
             serde_json::from_str::<Value>(policy_text).ok()
@@ -199,11 +203,11 @@ impl Directory {
                     .map(one_or_many_as_slice)
                     .unwrap_or_default()
                 {
-                    if let Some(new_arn) = principal_value
+                    if let Some(replacement) = principal_value
                         .as_str()
-                        .and_then(|old_arn| changed_arns.get(old_arn))
+                        .and_then(|old_arn| replacements_by_arn.get(old_arn))
                     {
-                        *principal_value = Value::String(new_arn.clone());
+                        *principal_value = Value::String(replacement.clone());
                     }
                 }
             }
@@ -215,7 +219,7 @@ impl Directory {
     /// `parse_result` is an error, returns a single finding for the whole policy.
     pub fn lint_policy(&self, parse_result: Result<Policy, PolicyError>) -> Vec<LintFinding> {
         match parse_result {
-            Ok(parse_result) => parse_result.lint(|principal| self.unmatchable_reason(principal)),
+            Ok(policy) => policy.lint(|principal| self.unmatchable_reason(principal)),
             Err(error) => {
                 let problem = format!("the policy cannot be parsed: {error}");
                 vec![LintFinding {
@@ -231,9 +235,9 @@ impl Directory {
     /// paired with a description of its policy.
     pub fn lint_all_policies(&self) -> Vec<(String, LintFinding)> {
         let mut findings = Vec::new();
-        let mut add_findings = |policy_description: String, policy| {
+        let mut add_findings = |policy_description: String, parse_result| {
             findings.extend(
-                self.lint_policy(policy)
+                self.lint_policy(parse_result)
                     .into_iter()
                     .map(|finding| (policy_description.clone(), finding)),
             );
@@ -262,7 +266,7 @@ impl Directory {
         for policy in self.customer_policies() {
             add_findings(
                 format!("managed policy {}", policy.name()),
-                Policy::parse_identity(policy.text()),
+                Policy::parse_identity(policy.default_version_text()),
             );
         }
         for role in self.roles() {

@@ -1,7 +1,7 @@
 //! IAM role operations.
 
 use super::Directory;
-use super::changes::{Changes, CreationInfo};
+use super::changes::{CreationInfo, DirectoryChanges};
 use super::documents::Role;
 use super::error::IamError;
 use super::names::{self, USER_OR_ROLE_NAME_CHARS_MAX};
@@ -90,7 +90,7 @@ impl Directory {
         boundary_arn: Option<&str>,
         initial_fields: RoleUpdate<'_>,
         creation: &CreationInfo,
-    ) -> Result<(Changes, Role), IamError> {
+    ) -> Result<(DirectoryChanges, Role), IamError> {
         let entity = spec.into_entity("roleName", USER_OR_ROLE_NAME_CHARS_MAX, "AROA", creation)?;
         if self.roles.contains_key(&entity.name.to_ascii_lowercase()) {
             let message = format!("Role with name {} already exists.", entity.name);
@@ -106,24 +106,28 @@ impl Directory {
             ..Role::default()
         };
         initial_fields.apply_to(self, &mut role)?;
-        Ok((Changes::put(&role)?, role))
+        Ok((DirectoryChanges::put_document(&role)?, role))
     }
 
-    pub fn update_role(&self, name: &str, update: RoleUpdate<'_>) -> Result<Changes, IamError> {
+    pub fn update_role(
+        &self,
+        name: &str,
+        update: RoleUpdate<'_>,
+    ) -> Result<DirectoryChanges, IamError> {
         let mut role = self.role(name)?.clone();
         update.apply_to(self, &mut role)?;
-        Changes::put(&role)
+        DirectoryChanges::put_document(&role)
     }
 
     pub fn update_role_tags(
         &self,
         name: &str,
         modify: impl FnOnce(&mut std::collections::BTreeMap<String, String>),
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut role = self.role(name)?.clone();
         modify(&mut role.entity.tags);
         names::check_tags(&role.entity.tags)?;
-        Changes::put(&role)
+        DirectoryChanges::put_document(&role)
     }
 
     /// Sets or removes a role's permissions boundary.
@@ -131,23 +135,23 @@ impl Directory {
         &self,
         name: &str,
         boundary_arn: Option<&str>,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut role = self.role(name)?.clone();
         role.boundary = boundary_arn
             .map(|arn| self.check_attachable_arn(arn))
             .transpose()?;
-        Changes::put(&role)
+        DirectoryChanges::put_document(&role)
     }
 
     /// Deletes a role, which also invalidates its sessions. Fails if the role still has policies.
-    pub fn delete_role(&self, name: &str) -> Result<Changes, IamError> {
+    pub fn delete_role(&self, name: &str) -> Result<DirectoryChanges, IamError> {
         let role = self.role(name)?;
         let required_step = if !role.rights.inline.is_empty() {
             "delete policies"
         } else if !role.rights.attached.is_empty() {
             "detach all policies"
         } else {
-            return Ok(Changes::remove(role));
+            return Ok(DirectoryChanges::remove_document(role));
         };
         Err(IamError::DeleteConflict(format!(
             "Cannot delete entity, must {required_step} first."

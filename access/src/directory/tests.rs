@@ -5,7 +5,7 @@
 
 use super::*;
 use crate::session::SessionSubject;
-use crate::{ApplicablePolicies, Context, PrincipalKind, Request, decide};
+use crate::{ApplicablePolicies, ConditionContext, PrincipalKind, Request, authorize_request};
 use std::collections::{BTreeMap, BTreeSet};
 
 const READ_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"s3:GetObject","Resource":"*"}}"#;
@@ -53,11 +53,11 @@ impl MockStore {
         }
     }
 
-    fn apply_changes(&mut self, changes: Changes) {
-        for (document_name, text) in changes.documents {
+    fn apply_changes(&mut self, changes: DirectoryChanges) {
+        for (document_key, text) in changes.documents {
             match text {
-                Some(text) => drop(self.documents.insert(document_name, text)),
-                None => drop(self.documents.remove(&document_name)),
+                Some(text) => drop(self.documents.insert(document_key, text)),
+                None => drop(self.documents.remove(&document_key)),
             }
         }
         for (access_key, change) in changes.access_keys {
@@ -79,7 +79,7 @@ impl MockStore {
 
     fn compute_and_apply(
         &mut self,
-        build_changes: impl FnOnce(&Directory) -> Result<Changes, IamError>,
+        build_changes: impl FnOnce(&Directory) -> Result<DirectoryChanges, IamError>,
     ) {
         let changes = build_changes(&self.load_directory()).unwrap();
         self.apply_changes(changes);
@@ -105,26 +105,26 @@ impl MockStore {
 
 fn identity_may_read(identity: &Identity) -> bool {
     let Identity {
-        identity_policies: policies,
-        permissions_boundary: boundary,
+        identity_policies,
+        permissions_boundary,
         session_policies,
         principal,
         ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
-        identity_policies: policies,
-        permissions_boundary: boundary.as_deref(),
-        session: session_policies,
+        identity_policies,
+        permissions_boundary: permissions_boundary.as_deref(),
+        session_policies,
         ..ApplicablePolicies::default()
     };
-    let context = Context::default();
+    let context = ConditionContext::default();
     let request = Request {
         principal,
         action: "s3:GetObject",
         resource: "arn:aws:s3:::b/k",
         context: &context,
     };
-    decide(&applicable_policies, &request).is_allowed
+    authorize_request(&applicable_policies, &request).is_allowed
 }
 
 #[test]
@@ -137,15 +137,15 @@ fn implicit_user_takes_its_display_name_only_if_valid_and_unique() {
         ("D", "not a name"),
     ]);
     let directory = store.load_directory();
-    let names: Vec<&str> = directory
+    let user_names: Vec<&str> = directory
         .users()
         .map(|user| user.entity.name.as_str())
         .collect();
-    assert_eq!(names, ["ann", "B", "C", "D"]);
+    assert_eq!(user_names, ["ann", "B", "C", "D"]);
     let ann_identity = directory.identity_for_key("A").unwrap();
     assert_eq!(
         (
-            ann_identity.owner.as_deref(),
+            ann_identity.canonical_id.as_deref(),
             ann_identity.principal.arn.as_str()
         ),
         (Some("A"), "arn:aws:iam::000000000000:user/ann")
@@ -177,8 +177,8 @@ fn persisted_user_keeps_its_name_when_a_new_key_has_the_same_display_name() {
     );
     assert_eq!(
         (
-            original_identity.owner.as_deref(),
-            colliding_identity.owner.as_deref()
+            original_identity.canonical_id.as_deref(),
+            colliding_identity.canonical_id.as_deref()
         ),
         (Some("A"), Some("B"))
     );
@@ -190,7 +190,11 @@ fn user_and_group_policies_apply() {
     store.create_user("ann", "A");
     assert!(!store.key_may_read("A"));
     assert_eq!(
-        store.load_directory().identity_for_key("A").unwrap().owner,
+        store
+            .load_directory()
+            .identity_for_key("A")
+            .unwrap()
+            .canonical_id,
         None
     );
     let creation = store.next_creation_info();
@@ -312,7 +316,7 @@ fn owner_keeps_buckets_after_key_rotation() {
             .load_directory()
             .identity_for_key("A2")
             .unwrap()
-            .owner
+            .canonical_id
             .as_deref(),
         Some("A")
     );
@@ -335,7 +339,7 @@ fn owner_keeps_buckets_after_key_rotation() {
             .load_directory()
             .identity_for_key("A2")
             .unwrap()
-            .owner
+            .canonical_id
             .as_deref(),
         Some("A")
     );
@@ -390,7 +394,7 @@ fn deleting_role_ends_its_sessions() {
         .entity
         .id
         .clone();
-    let role_session = |session_policies: &[&str]| Session {
+    let make_role_session = |session_policies: &[&str]| Session {
         access_key: "ASIA".into(),
         subject: SessionSubject::Role {
             role: "Job".into(),
@@ -406,7 +410,9 @@ fn deleting_role_ends_its_sessions() {
         expires_s: 0,
     };
     let directory = store.load_directory();
-    let identity = directory.identity_for_session(&role_session(&[])).unwrap();
+    let identity = directory
+        .identity_for_session(&make_role_session(&[]))
+        .unwrap();
     assert_eq!(
         identity.principal.arn,
         "arn:aws:sts::000000000000:assumed-role/Job/run-1"
@@ -416,7 +422,7 @@ fn deleting_role_ends_its_sessions() {
     // A different session with the same access key must not get the cached identity.
     assert!(!identity_may_read(
         &directory
-            .identity_for_session(&role_session(&[DENY_POLICY]))
+            .identity_for_session(&make_role_session(&[DENY_POLICY]))
             .unwrap()
     ));
     assert_eq!(
@@ -431,7 +437,7 @@ fn deleting_role_ends_its_sessions() {
     assert!(
         store
             .load_directory()
-            .identity_for_session(&role_session(&[]))
+            .identity_for_session(&make_role_session(&[]))
             .is_none(),
         "a recreated role must not make old sessions valid again"
     );
@@ -444,15 +450,18 @@ fn federated_user_is_limited_by_issuer_and_session_policies() {
         directory.put_inline_policy(PolicyHolder::User("alice"), "p", READ_POLICY)
     });
     let directory = store.load_directory();
-    let session_identity = |access_key: &str, session_policies: &[&str]| {
-        let (access_key, secret_digest, name) =
-            (access_key.to_owned(), String::new(), "page".to_owned());
+    let session_identity = |issuer_access_key: &str, session_policies: &[&str]| {
+        let (access_key, secret_digest, federated_user_name) = (
+            issuer_access_key.to_owned(),
+            String::new(),
+            "page".to_owned(),
+        );
         let session = Session {
             access_key: format!("ASIA{access_key}{}", session_policies.len()),
             subject: SessionSubject::Federated {
                 access_key,
                 secret_digest,
-                name,
+                name: federated_user_name,
             },
             policies: session_policies
                 .iter()
@@ -472,7 +481,7 @@ fn federated_user_is_limited_by_issuer_and_session_policies() {
     assert_eq!(
         (
             federated_identity.principal.id.as_str(),
-            federated_identity.principal.name.as_deref()
+            federated_identity.principal.user_name.as_deref()
         ),
         ("000000000000:page", None)
     );

@@ -51,10 +51,10 @@ impl Directory {
             users: self.users.clone(),
             groups: self.groups.clone(),
             roles: self.roles.clone(),
-            policies: self.policies.clone(),
+            customer_policies: self.customer_policies.clone(),
             providers: self.providers.clone(),
             account: self.account.clone(),
-            key_holders: self.key_holders.clone(),
+            holders_by_access_key: self.holders_by_access_key.clone(),
             root_identities: self.root_identities.clone(),
             indexes: self.indexes.clone(),
             ..Self::default()
@@ -68,7 +68,7 @@ impl Directory {
                 Some((Group::KIND, name)) => new_directory.set_group(name, parse_document(text)),
                 Some((Role::KIND, name)) => new_directory.set_role(name, parse_document(text)),
                 Some((ManagedPolicy::KIND, name)) => {
-                    new_directory.policies.insert_or_remove(
+                    new_directory.customer_policies.insert_or_remove(
                         name.to_owned(),
                         parse_document::<ManagedPolicy>(text).map(DocumentEntry::from),
                     );
@@ -179,7 +179,7 @@ impl Directory {
 
     /// Undoes [`Self::assign_keys_to_users`] for one key.
     fn unassign_key(&mut self, access_key: &str) {
-        self.key_holders.remove(access_key);
+        self.holders_by_access_key.remove(access_key);
         self.root_identities.remove(access_key);
         if let Some(name) = self.indexes.implicit_user_by_key.remove(access_key) {
             self.users.remove(name.as_str());
@@ -266,12 +266,12 @@ mod tests {
 
     /// Used as both user names and access keys. The set is small, so that names often collide. Some
     /// names differ only in case.
-    const NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
+    const USER_AND_KEY_NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
     const POLICY_ARN: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
 
     /// Renders the directory's observable state, for comparison.
     fn observable_state(directory: &Directory) -> String {
-        let users_and_arns = NAMES.map(|key| {
+        let users_and_arns = USER_AND_KEY_NAMES.map(|key| {
             (
                 directory.user_for_key(key),
                 directory
@@ -279,10 +279,10 @@ mod tests {
                     .map(|identity| identity.principal.arn.clone()),
             )
         });
-        let (users, root_keys): (Vec<_>, Vec<_>) =
+        let (user_documents, root_keys): (Vec<_>, Vec<_>) =
             (directory.users().collect(), directory.root_keys().collect());
         format!(
-            "{users_and_arns:?} {users:?} {root_keys:?} {:?} {:?}",
+            "{users_and_arns:?} {user_documents:?} {root_keys:?} {:?} {:?}",
             directory.policy_usage_counts(POLICY_ARN),
             directory.indexes
         )
@@ -291,19 +291,22 @@ mod tests {
     fn make_credential(
         key_index: usize,
         name_index: usize,
-        flags_choice: usize,
+        flags_selector: usize,
     ) -> Credential<'static> {
         Credential {
-            access_key: NAMES[key_index],
-            display_name: NAMES[name_index],
-            is_enabled: flags_choice != 1,
-            is_root: flags_choice == 2,
+            access_key: USER_AND_KEY_NAMES[key_index],
+            display_name: USER_AND_KEY_NAMES[name_index],
+            is_enabled: flags_selector != 1,
+            is_root: flags_selector == 2,
         }
     }
 
-    fn user_or_role_document(name: &str, key_index: usize, content_choice: usize) -> String {
-        let (keys, attached) = (BTreeMap::from([(NAMES[key_index], 1)]), [POLICY_ARN]);
-        match content_choice {
+    fn user_or_role_document(name: &str, key_index: usize, content_selector: usize) -> String {
+        let (keys, attached) = (
+            BTreeMap::from([(USER_AND_KEY_NAMES[key_index], 1)]),
+            [POLICY_ARN],
+        );
+        match content_selector {
             1 => "unparsable".to_owned(),
             2 => json!({ "entity": { "name": name }, "boundary": POLICY_ARN, "groups": ["g"] }).to_string(),
             _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached } })
@@ -322,11 +325,11 @@ mod tests {
                 let (mut changed_keys, mut changed_documents) = (BTreeSet::new(), BTreeSet::new());
                 for (change_type, name_index, other_name_index, variant_index) in batch {
                     if change_type < 5 {
-                        keys.insert(NAMES[name_index], (variant_index > 0).then(|| make_credential(name_index, other_name_index, variant_index)));
-                        changed_keys.insert(NAMES[name_index]);
+                        keys.insert(USER_AND_KEY_NAMES[name_index], (variant_index > 0).then(|| make_credential(name_index, other_name_index, variant_index)));
+                        changed_keys.insert(USER_AND_KEY_NAMES[name_index]);
                         continue;
                     }
-                    let name = NAMES[name_index].to_ascii_lowercase();
+                    let name = USER_AND_KEY_NAMES[name_index].to_ascii_lowercase();
                     let document_key = format!("{}/{name}", if change_type == 8 { "role" } else { "user" });
                     match variant_index {
                         0 => documents.remove(&document_key),

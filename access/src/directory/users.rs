@@ -1,6 +1,6 @@
 //! IAM user operations.
 
-use super::changes::{AccessKeyChange, Changes, CreationInfo};
+use super::changes::{AccessKeyChange, CreationInfo, DirectoryChanges};
 use super::documents::{Entity, User, document_key};
 use super::error::IamError;
 use super::names::{self, USER_OR_ROLE_NAME_CHARS_MAX};
@@ -59,7 +59,7 @@ impl Directory {
         spec: EntitySpec<'_>,
         boundary_arn: Option<&str>,
         creation: &CreationInfo,
-    ) -> Result<(Changes, User), IamError> {
+    ) -> Result<(DirectoryChanges, User), IamError> {
         let entity = spec.into_entity("userName", USER_OR_ROLE_NAME_CHARS_MAX, "AIDA", creation)?;
         self.check_user_name_free(&entity.name)?;
         let boundary_arn = boundary_arn
@@ -70,7 +70,7 @@ impl Directory {
             boundary: boundary_arn,
             ..User::default()
         };
-        Ok((Changes::put(&user)?, user))
+        Ok((DirectoryChanges::put_document(&user)?, user))
     }
 
     fn check_user_name_free(&self, name: &str) -> Result<(), IamError> {
@@ -85,8 +85,8 @@ impl Directory {
     /// Stores a document for an implicit user, which is a user that exists only because of its
     /// access key. The user then keeps its name even if another access key with the same display
     /// name is added.
-    pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
-        Changes::put(self.user(name)?)
+    pub fn persist_user(&self, name: &str) -> Result<DirectoryChanges, IamError> {
+        DirectoryChanges::put_document(self.user(name)?)
     }
 
     /// Stores a user document for the newly created access key `credential`. The user is named
@@ -98,7 +98,7 @@ impl Directory {
         &self,
         credential: Credential<'_>,
         now_s: u64,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let (name, access_key) = (credential.display_name, credential.access_key);
         let directory_with_key = self.with_updates(
             [(access_key, Some(credential))].into_iter(),
@@ -112,11 +112,11 @@ impl Directory {
             .filter(|_| names::check_name("userName", name, USER_OR_ROLE_NAME_CHARS_MAX).is_ok())
             .cloned()
         else {
-            return Ok(Changes::default());
+            return Ok(DirectoryChanges::default());
         };
         user.entity.created_s = now_s;
         user.keys.insert(access_key.to_owned(), now_s);
-        Changes::put(&user)
+        DirectoryChanges::put_document(&user)
     }
 
     /// Changes a user's name or path.
@@ -125,25 +125,25 @@ impl Directory {
         name: &str,
         new_name: Option<&str>,
         new_path: Option<&str>,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut user = self.user(name)?.clone();
         if let Some(new_path) = new_path {
             names::check_path(new_path)?;
             new_path.clone_into(&mut user.entity.path);
         }
         let Some(new_name) = new_name.filter(|new_name| *new_name != user.entity.name) else {
-            return Changes::put(&user);
+            return DirectoryChanges::put_document(&user);
         };
         names::check_name("newUserName", new_name, USER_OR_ROLE_NAME_CHARS_MAX)?;
         if !new_name.eq_ignore_ascii_case(name) {
             self.check_user_name_free(new_name)?;
         }
         let old_name = std::mem::replace(&mut user.entity.name, new_name.to_owned());
-        let mut changes = Changes::default();
+        let mut changes = DirectoryChanges::default();
         if document_key::<User>(&old_name) != document_key::<User>(new_name) {
             changes = changes.and_remove::<User>(&old_name);
         }
-        let add_key_rename = |changes: Changes, access_key: &str| {
+        let add_key_rename = |changes: DirectoryChanges, access_key: &str| {
             changes
                 .and_change_access_key(access_key, AccessKeyChange::RenameUser(new_name.to_owned()))
         };
@@ -155,12 +155,12 @@ impl Directory {
     pub fn update_user_tags(
         &self,
         name: &str,
-        modify: impl FnOnce(&mut BTreeMap<String, String>),
-    ) -> Result<Changes, IamError> {
+        modify_tags: impl FnOnce(&mut BTreeMap<String, String>),
+    ) -> Result<DirectoryChanges, IamError> {
         let mut user = self.user(name)?.clone();
-        modify(&mut user.entity.tags);
+        modify_tags(&mut user.entity.tags);
         check_tags(&user.entity.tags)?;
-        Changes::put(&user)
+        DirectoryChanges::put_document(&user)
     }
 
     /// Sets or removes a user's permissions boundary.
@@ -168,12 +168,12 @@ impl Directory {
         &self,
         name: &str,
         boundary_arn: Option<&str>,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut user = self.user(name)?.clone();
         user.boundary = boundary_arn
             .map(|arn| self.check_attachable_arn(arn))
             .transpose()?;
-        Changes::put(&user)
+        DirectoryChanges::put_document(&user)
     }
 
     /// Adds a user to a group if `is_member` is true, and removes the user from the group
@@ -183,7 +183,7 @@ impl Directory {
         user_name: &str,
         group_name: &str,
         is_member: bool,
-    ) -> Result<Changes, IamError> {
+    ) -> Result<DirectoryChanges, IamError> {
         let mut user = self.user(user_name)?.clone();
         let lowercase_group_name = self.group(group_name)?.entity.name.to_ascii_lowercase();
         if is_member {
@@ -198,11 +198,11 @@ impl Directory {
             let message = format!("User {} is not in group {group_name}.", user.entity.name);
             return Err(IamError::NoSuchEntity(message));
         }
-        Changes::put(&user)
+        DirectoryChanges::put_document(&user)
     }
 
     /// Deletes a user. Fails if the user still has access keys or policies, or belongs to a group.
-    pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
+    pub fn delete_user(&self, name: &str) -> Result<DirectoryChanges, IamError> {
         let user = self.user(name)?;
         let conflict_error = |required_step: &str| {
             Err(IamError::DeleteConflict(format!(
@@ -225,13 +225,14 @@ impl Directory {
     }
 
     /// Deletes a user together with its access keys, policies and memberships.
-    pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
+    pub fn force_delete_user(&self, name: &str) -> Result<DirectoryChanges, IamError> {
         let user = self.user(name)?;
         let access_keys = self.existing_key_ids(user);
-        Ok(
-            access_keys.fold(Changes::remove(user), |changes, access_key| {
+        Ok(access_keys.fold(
+            DirectoryChanges::remove_document(user),
+            |changes, access_key| {
                 changes.and_change_access_key(access_key, AccessKeyChange::Remove)
-            }),
-        )
+            },
+        ))
     }
 }

@@ -79,14 +79,14 @@ impl ArnPattern {
         let after_bucket_name = pattern
             .literal_prefix()
             .strip_prefix("arn:aws:s3:::")
-            .and_then(|name| name.strip_prefix(bucket_name));
+            .and_then(|resource_part| resource_part.strip_prefix(bucket_name));
         after_bucket_name
             .is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
     }
 
     /// Whether the pattern is exactly the ARN of the bucket itself, and so matches none of its
     /// objects.
-    pub(super) fn is_bucket(&self, bucket_name: &str) -> bool {
+    pub(super) fn is_bucket_arn(&self, bucket_name: &str) -> bool {
         self.is_literal()
             && self.is_within_bucket(bucket_name)
             && !matches!(self, Self::SinglePattern(pattern) if pattern.literal_prefix().contains('/'))

@@ -120,7 +120,7 @@ pub(super) fn check_statement(statement: &Statement, bucket_name: &str) -> Resul
     let resources = statement
         .resources
         .iter()
-        .flat_map(|resources| &resources.list);
+        .flat_map(|resources| &resources.entries);
     if !resources
         .clone()
         .all(|arn| arn.is_within_bucket(bucket_name))
@@ -132,9 +132,9 @@ pub(super) fn check_statement(statement: &Statement, bucket_name: &str) -> Resul
         .as_ref()
         .is_some_and(|resources| !resources.is_negated);
     let (bucket_arns, object_arns): (Vec<&ArnPattern>, Vec<&ArnPattern>) =
-        resources.partition(|arn| arn.is_bucket(bucket_name));
+        resources.partition(|arn| arn.is_bucket_arn(bucket_name));
     let MatchList {
-        list: action_patterns,
+        entries: action_patterns,
         is_negated,
     } = &statement.actions;
     for action_pattern in action_patterns {

@@ -8,7 +8,7 @@ use super::error::{ParseError, PolicyError};
 use super::principals::PolicyPrincipal;
 use super::statement::Statement;
 use crate::condition_keys::{
-    KeyAvailability, availability, is_identity_provider_key, with_dependent_actions,
+    KeyAvailability, availability_of_key, is_identity_provider_key, with_dependent_actions,
 };
 
 /// A reason why a statement has no effect. It may concern the whole statement, or only one of its
@@ -30,12 +30,12 @@ impl Policy {
     pub fn check_bucket_conditions(&self) -> Result<(), PolicyError> {
         for statement in &self.statements {
             for condition in &statement.conditions {
-                let key = &condition.key;
-                let message = match availability(key) {
-                    None => format!("Policy has an invalid condition key: {key}"),
+                let condition_key = &condition.key;
+                let message = match availability_of_key(condition_key) {
+                    None => format!("Policy has an invalid condition key: {condition_key}"),
                     Some(KeyAvailability::BucketTag) => {
                         format!(
-                            "Policy has an invalid condition key: {key}. Conditions on bucket \
+                            "Policy has an invalid condition key: {condition_key}. Conditions on bucket \
                              tags are not supported"
                         )
                     }
@@ -44,7 +44,7 @@ impl Policy {
                     {
                         format!(
                             "Conditions do not apply to combination of actions and resources in \
-                             statement: {key}"
+                             statement: {condition_key}"
                         )
                     }
                     Some(_) => continue,
@@ -71,7 +71,7 @@ impl Policy {
                 .principals
                 .iter()
                 .filter(|element| !element.is_negated)
-                .flat_map(|element| &element.list);
+                .flat_map(|element| &element.entries);
             let unsatisfiable_conditions = statement
                 .conditions
                 .iter()
@@ -83,7 +83,11 @@ impl Policy {
                 )
             });
             let action_problem = (has_only_s3_actions(statement)
-                && !statement.actions.list.iter().any(matches_known_s3_action))
+                && !statement
+                    .actions
+                    .entries
+                    .iter()
+                    .any(matches_known_s3_action))
             .then(|| "none of the statement's actions exist".to_owned());
             findings.extend(
                 principals
@@ -106,7 +110,7 @@ fn has_only_s3_actions(statement: &Statement) -> bool {
     let actions = &statement.actions;
     !actions.is_negated
         && actions
-            .list
+            .entries
             .iter()
             .all(|action| action.literal_prefix().starts_with("s3:"))
 }
@@ -114,24 +118,24 @@ fn has_only_s3_actions(statement: &Statement) -> bool {
 /// Whether the condition can never be true, because its key is absent from every request that the
 /// statement covers.
 fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
-    let key = &*condition.key;
+    let condition_key = &*condition.key;
     let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();
     let covers_only_s3 = is_bucket_policy || has_only_s3_actions(statement);
-    let is_key_always_absent = match availability(key) {
+    let is_key_always_absent = match availability_of_key(condition_key) {
         Some(KeyAvailability::AnyAction) => false,
         Some(KeyAvailability::OnlyActions(actions)) => {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
-        Some(KeyAvailability::Absent) => true,
+        Some(KeyAvailability::UnsupportedFeature) => true,
         // No S3 request supplies the condition keys for bucket tags. However, IAM and STS requests
         // use the same `aws:ResourceTag/` keys for the tags of a user or role.
-        Some(KeyAvailability::BucketTag) => covers_only_s3 || key.starts_with("s3:"),
+        Some(KeyAvailability::BucketTag) => covers_only_s3 || condition_key.starts_with("s3:"),
         // S3 does not know this condition key, but IAM, STS or an identity provider may supply it.
         None => {
             covers_only_s3
-                || !(is_identity_provider_key(key)
-                    || key.starts_with("iam:")
-                    || key.starts_with("sts:"))
+                || !(is_identity_provider_key(condition_key)
+                    || condition_key.starts_with("iam:")
+                    || condition_key.starts_with("sts:"))
         }
     };
     is_key_always_absent && !condition.holds_if_key_is_missing()

@@ -32,8 +32,8 @@ enum Quantifier {
     /// The operator has no `ForAllValues:` or `ForAnyValue:` prefix. The request must have exactly
     /// one value for the key.
     Single,
-    All,
-    Any,
+    ForAllValues,
+    ForAnyValue,
 }
 
 /// A condition operator, with the values that the policy lists for it. A request value must match
@@ -78,12 +78,12 @@ impl Comparison {
 impl Condition {
     /// Parses the keys and values listed under one operator of a `Condition` element. Returns one
     /// condition per key.
-    pub(super) fn parse_all(
+    pub(super) fn parse_operator_block(
         full_operator_name: &str,
         values_by_key: &Json,
         supports_variables: bool,
     ) -> Result<Vec<Self>, ParseError> {
-        let Json::Object(values_by_key) = values_by_key else {
+        let Json::Object(keys_and_values) = values_by_key else {
             return Err(ParseError::new(
                 "Syntax errors in policy. A condition operator must map keys to values",
             ));
@@ -92,7 +92,7 @@ impl Condition {
             Self::parse(full_operator_name, key, values, supports_variables)
                 .map_err(|error| error.prepend_location(key))
         };
-        values_by_key.iter().map(parse_condition).collect()
+        keys_and_values.iter().map(parse_condition).collect()
     }
 
     fn parse(
@@ -106,15 +106,15 @@ impl Condition {
                 "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
             return Err(ParseError::new(message));
         }
-        let (quantifier, name) = match full_operator_name.split_once(':') {
-            Some(("ForAllValues", name)) => (Quantifier::All, name),
-            Some(("ForAnyValue", name)) => (Quantifier::Any, name),
+        let (quantifier, unquantified_name) = match full_operator_name.split_once(':') {
+            Some(("ForAllValues", name)) => (Quantifier::ForAllValues, name),
+            Some(("ForAnyValue", name)) => (Quantifier::ForAnyValue, name),
             _ => (Quantifier::Single, full_operator_name),
         };
-        let (if_exists, name) = name
+        let (if_exists, base_operator_name) = unquantified_name
             .strip_suffix("IfExists")
-            .map_or((false, name), |name| (true, name));
-        let (is_negated, non_negated_name) = split_negation(name);
+            .map_or((false, unquantified_name), |name| (true, name));
+        let (is_negated, non_negated_name) = split_negation(base_operator_name);
         let mut values = scalar_strings(values)?;
         if key.eq_ignore_ascii_case(COPY_SOURCE_KEY) {
             values
@@ -164,8 +164,8 @@ impl Condition {
     pub(super) fn holds_if_key_is_missing(&self) -> bool {
         match (&self.operator, self.quantifier) {
             (Operator::Null(expected_missing), _) => expected_missing.contains(&true),
-            (_, Quantifier::All) => true,
-            (_, Quantifier::Any) => self.if_exists,
+            (_, Quantifier::ForAllValues) => true,
+            (_, Quantifier::ForAnyValue) => self.if_exists,
             (_, Quantifier::Single) => self.if_exists || self.is_negated,
         }
     }
@@ -178,11 +178,11 @@ impl Condition {
         };
         match self.quantifier {
             Quantifier::Single => value_satisfies(values.single()?),
-            Quantifier::All => values
+            Quantifier::ForAllValues => values
                 .iter()
                 .map(value_satisfies)
                 .try_fold(true, |all_hold, holds| Some(all_hold & holds?)),
-            Quantifier::Any => values
+            Quantifier::ForAnyValue => values
                 .iter()
                 .map(value_satisfies)
                 .try_fold(false, |any_holds, holds| Some(any_holds | holds?)),
@@ -192,13 +192,13 @@ impl Condition {
     /// Whether the condition can hold only if the request has one of the policy's values for the
     /// key.
     pub(super) fn requires_listed_value(&self) -> bool {
-        !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
+        !self.is_negated && !self.if_exists && self.quantifier != Quantifier::ForAllValues
     }
 }
 
 /// Returns whether the operator is negated, and the name of its non-negated form.
-fn split_negation(name: &str) -> (bool, &str) {
-    match name {
+fn split_negation(operator_name: &str) -> (bool, &str) {
+    match operator_name {
         "StringNotEquals" => (true, "StringEquals"),
         "StringNotEqualsIgnoreCase" => (true, "StringEqualsIgnoreCase"),
         "StringNotLike" => (true, "StringLike"),
@@ -303,31 +303,33 @@ impl Operator {
         }))
     }
 
-    /// Whether `value` matches any of the values that the policy lists. Returns `None` if `value`
+    /// Whether `request_value` matches any of the values that the policy lists. Returns `None` if `request_value`
     /// has the wrong type for the operator.
-    fn matches(&self, value: &str, request: &Request<'_>) -> Option<bool> {
+    fn matches(&self, request_value: &str, request: &Request<'_>) -> Option<bool> {
         Some(match self {
             Self::String(patterns) => patterns
                 .iter()
-                .any(|pattern| pattern.matches(value, request)),
+                .any(|pattern| pattern.matches(request_value, request)),
             Self::StringIgnoreCase(patterns) => patterns
                 .iter()
-                .any(|pattern| pattern.matches_ignore_case(value, request)),
-            Self::Arn(arns) => arns.iter().any(|arn| arn.matches(value, request)),
+                .any(|pattern| pattern.matches_ignore_case(request_value, request)),
+            Self::Arn(arns) => arns.iter().any(|arn| arn.matches(request_value, request)),
             Self::Number(comparison, numbers) => {
-                let value = parse_number(value)?;
+                let value = parse_number(request_value)?;
                 numbers
                     .iter()
                     .any(|number| comparison.holds(value.cmp(number)))
             }
             Self::Date(comparison, dates) => {
-                let value = parse_date(value)?;
+                let value = parse_date(request_value)?;
                 dates.iter().any(|date| comparison.holds(value.cmp(date)))
             }
-            Self::Bool(booleans) => booleans.contains(&parse_boolean(value)?),
-            Self::Binary(binaries) => binaries.iter().any(|binary| **binary == *value.as_bytes()),
+            Self::Bool(booleans) => booleans.contains(&parse_boolean(request_value)?),
+            Self::Binary(binaries) => binaries
+                .iter()
+                .any(|binary| **binary == *request_value.as_bytes()),
             Self::Ip(networks) => {
-                let address = value.parse().ok()?;
+                let address = request_value.parse().ok()?;
                 networks.iter().any(|network| network.contains(address))
             }
             Self::Null(_) => return None,
@@ -338,10 +340,10 @@ impl Operator {
 fn parse_each<T>(
     values: &[&str],
     expected_type: &str,
-    parse: impl Fn(&str) -> Option<T>,
+    parse_value: impl Fn(&str) -> Option<T>,
 ) -> Result<Box<[T]>, ParseError> {
     let parse_or_error = |text: &&str| {
-        parse(text).ok_or_else(|| {
+        parse_value(text).ok_or_else(|| {
             ParseError::new(format!(
                 "Invalid value in policy condition: {text:?} is not {expected_type}"
             ))

@@ -115,19 +115,19 @@ impl<'de> Visitor<'de> for DepthLimitedVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
         let remaining_depth = self.remaining_child_depth()?;
-        let mut object: Vec<(String, Json)> = Vec::new();
+        let mut fields: Vec<(String, Json)> = Vec::new();
         while let Some(name) = entries.next_key::<String>()? {
-            if object
+            if fields
                 .iter()
                 .any(|(existing_name, _)| *existing_name == name)
             {
                 return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
-            object.push((
+            fields.push((
                 name,
                 entries.next_value_seed(DepthLimitedVisitor(remaining_depth))?,
             ));
         }
-        Ok(Json::Object(object))
+        Ok(Json::Object(fields))
     }
 }

@@ -6,7 +6,7 @@
 use super::error::ParseError;
 use crate::condition_keys::normalize_key;
 use crate::request::Request;
-use crate::{Context, Principal};
+use crate::{ConditionContext, Principal};
 
 /// Maximum number of wildcards and variables in one pattern. Bounds the cost of matching.
 const WILDCARDS_AND_VARIABLES_MAX: usize = 128;
@@ -24,7 +24,7 @@ pub(super) struct PatternSyntax {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Pattern {
     /// The pattern `*`, which matches every string.
-    All,
+    AnyString,
     /// No wildcards or variables.
     Exact(Box<str>),
     /// A literal prefix followed by a single `*`.
@@ -49,7 +49,7 @@ impl Pattern {
         let parsed_tokens = tokenize(text, syntax)?;
         Ok(match &*parsed_tokens {
             [] => Self::Exact("".into()),
-            [Token::AnyString] => Self::All,
+            [Token::AnyString] => Self::AnyString,
             [Token::Literal(text)] => Self::Exact(text.clone()),
             [Token::Literal(text), Token::AnyString] => Self::Prefix(text.clone()),
             _ => Self::Tokens(parsed_tokens.into()),
@@ -74,7 +74,7 @@ impl Pattern {
                 [Token::Literal(text), ..] => text,
                 _ => "",
             },
-            Self::All => "",
+            Self::AnyString => "",
         }
     }
 
@@ -93,7 +93,7 @@ impl Pattern {
     /// Returns the literals that every matching string contains.
     pub(super) fn literals(&self) -> impl Iterator<Item = &str> {
         let (single_literal, tokens) = match self {
-            Self::All => (None, &[][..]),
+            Self::AnyString => (None, &[][..]),
             Self::Exact(text) | Self::Prefix(text) => (Some(&**text), &[][..]),
             Self::Tokens(tokens) => (None, &**tokens),
         };
@@ -109,7 +109,7 @@ impl Pattern {
     /// neither a value nor a default.
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {
         match self {
-            Self::All => true,
+            Self::AnyString => true,
             Self::Exact(literal) => **literal == *text,
             Self::Prefix(prefix) => text.starts_with(&**prefix),
             Self::Tokens(tokens) => match_tokens(tokens, text, request),
@@ -118,7 +118,7 @@ impl Pattern {
 
     /// Matches an action name. Action patterns are in lower case and have no variables.
     pub(super) fn matches_action(&self, action: &str) -> bool {
-        let (principal, context) = (Principal::anonymous(), Context::default());
+        let (principal, context) = (Principal::anonymous(), ConditionContext::default());
         let request = Request {
             principal: &principal,
             action: "",
@@ -144,7 +144,7 @@ impl Pattern {
                 resolved_text
                     .is_some_and(|resolved_text| to_lowercase(&resolved_text) == to_lowercase(text))
             }
-            Self::All | Self::Prefix(_) => false,
+            Self::AnyString | Self::Prefix(_) => false,
         }
     }
 }
@@ -229,11 +229,11 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     } else {
         return Err(invalid_variable_error());
     };
-    let remainder = &body[key_end..];
-    if let Some(remainder) = remainder.strip_prefix('}') {
+    let after_key = &body[key_end..];
+    if let Some(remainder) = after_key.strip_prefix('}') {
         return Ok((Token::Variable(key, None), remainder));
     }
-    let quoted_default = remainder[1..]
+    let quoted_default = after_key[1..]
         .trim_start()
         .strip_prefix('\'')
         .ok_or_else(invalid_variable_error)?;
@@ -262,26 +262,29 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
             None if text.is_empty() => return true,
             None => None,
             Some((Token::AnyString, [])) => return true,
-            Some((Token::AnyString, rest)) => {
-                let Some(candidate_text) = skip_to_candidate(rest, text) else {
+            Some((Token::AnyString, remaining_tokens)) => {
+                let Some(candidate_text) = skip_to_possible_match(remaining_tokens, text) else {
                     return false;
                 };
-                backtrack_point = Some((rest, candidate_text));
-                Some((rest, candidate_text))
+                backtrack_point = Some((remaining_tokens, candidate_text));
+                Some((remaining_tokens, candidate_text))
             }
-            Some((Token::AnyChar, rest)) => skip_char(text).map(|text| (rest, text)),
-            Some((token, rest)) => {
+            Some((Token::AnyChar, remaining_tokens)) => {
+                skip_char(text).map(|text| (remaining_tokens, text))
+            }
+            Some((token, remaining_tokens)) => {
                 let Some(literal) = resolve_token(token, request) else {
                     return false;
                 };
-                text.strip_prefix(literal).map(|text| (rest, text))
+                text.strip_prefix(literal)
+                    .map(|text| (remaining_tokens, text))
             }
         };
         (tokens, text) = match (next_state, backtrack_point) {
             (Some(next_state), _) => next_state,
             (None, Some((backtrack_tokens, attempted_text))) => {
                 let candidate_text = skip_char(attempted_text)
-                    .and_then(|next_text| skip_to_candidate(backtrack_tokens, next_text));
+                    .and_then(|next_text| skip_to_possible_match(backtrack_tokens, next_text));
                 let Some(candidate_text) = candidate_text else {
                     return false;
                 };
@@ -295,7 +298,7 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
 
 /// Returns the suffix of `text` that starts at the first position where `tokens` could match, or
 /// `None` if there is no such position.
-fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
+fn skip_to_possible_match<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
     let Some(Token::Literal(literal)) = tokens.first() else {
         return Some(text);
     };

@@ -17,7 +17,7 @@ impl Policy {
         statements
             .filter_map(|statement| statement.resources.as_ref())
             .filter(|resources| !resources.is_negated)
-            .flat_map(|resources| &resources.list)
+            .flat_map(|resources| &resources.entries)
             .filter_map(|arn| match arn {
                 ArnPattern::SinglePattern(pattern) => Some(pattern.resolved_prefix(request)),
                 ArnPattern::All | ArnPattern::PerPart(_) => None,

@@ -48,19 +48,23 @@ impl PolicyPrincipal {
     pub(super) fn parse(element: &Json) -> Result<Box<[Self]>, ParseError> {
         match element {
             Json::String(text) if text == "*" => Ok([Self::Wildcard].into()),
-            Json::Object(names_by_kind) if !names_by_kind.is_empty() => {
+            Json::Object(names_by_type) if !names_by_type.is_empty() => {
                 let mut entries = Vec::new();
-                for (kind, names) in names_by_kind {
-                    let invalid_principal_error =
-                        || ParseError::new(format!("Invalid principal in policy: {kind:?}"));
+                for (principal_type, names) in names_by_type {
+                    let invalid_principal_error = || {
+                        ParseError::new(format!("Invalid principal in policy: {principal_type:?}"))
+                    };
                     for name in names
                         .as_strings()
                         .filter(|names| !names.is_empty())
                         .ok_or_else(invalid_principal_error)?
                     {
-                        let message = format!("Invalid principal in policy: {kind:?}:{name:?}");
-                        entries
-                            .push(Self::parse_entry(kind, name).ok_or(ParseError::new(message))?);
+                        let message =
+                            format!("Invalid principal in policy: {principal_type:?}:{name:?}");
+                        entries.push(
+                            Self::parse_entry(principal_type, name)
+                                .ok_or(ParseError::new(message))?,
+                        );
                     }
                 }
                 Ok(entries.into())
@@ -69,8 +73,8 @@ impl PolicyPrincipal {
         }
     }
 
-    fn parse_entry(kind: &str, name: &str) -> Option<Self> {
-        match kind {
+    fn parse_entry(principal_type: &str, name: &str) -> Option<Self> {
+        match principal_type {
             "AWS" if name == "*" => Some(Self::Wildcard),
             "AWS" if is_account_id(name) => Some(Self::from_account_id(name)),
             "AWS" => Self::from_arn(name),
@@ -115,12 +119,12 @@ impl PolicyPrincipal {
             ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
             _ => false,
         };
-        let is_literal = is_account_id(account_id) && !resource.contains(['*', '?']);
-        (is_supported_type && is_literal).then(|| Self::Arn(arn.into()))
+        let is_exact_arn = is_account_id(account_id) && !resource.contains(['*', '?']);
+        (is_supported_type && is_exact_arn).then(|| Self::Arn(arn.into()))
     }
 
     /// Returns how this entry matches `principal`, if it does.
-    pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
+    pub(super) fn match_principal(&self, principal: &Principal) -> Option<PrincipalMatch> {
         let direct_match_if = |is_match: bool| is_match.then_some(PrincipalMatch::Direct);
         let own_match = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
@@ -151,7 +155,7 @@ impl PolicyPrincipal {
             Self::OtherAccount(_) => None,
         };
         own_match.or_else(|| {
-            self.matches(principal.issuer.as_deref()?)
+            self.match_principal(principal.issuer.as_deref()?)
                 .map(|_| PrincipalMatch::RoleOrIssuer)
         })
     }
@@ -164,7 +168,7 @@ pub(super) fn strongest_match(
 ) -> Option<PrincipalMatch> {
     entries
         .iter()
-        .filter_map(|entry| entry.matches(principal))
+        .filter_map(|entry| entry.match_principal(principal))
         .max()
 }
 

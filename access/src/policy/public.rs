@@ -6,7 +6,7 @@ use super::condition::{Condition, Operator};
 use super::pattern::Pattern;
 use super::principals::PolicyPrincipal;
 use super::statement::Statement;
-use crate::{Context, Principal, Request};
+use crate::{ConditionContext, Principal, Request};
 
 /// Condition keys that make a statement non-public when they are compared with fixed values. The
 /// requester cannot choose the value of any of these keys.
@@ -32,7 +32,7 @@ const RESTRICTING_KEYS: [&str; 12] = [
 pub(super) fn is_public(statement: &Statement) -> bool {
     let has_public_principal = statement.principals.as_ref().is_some_and(|principals| {
         principals.is_negated
-            || principals.list.iter().any(|principal| {
+            || principals.entries.iter().any(|principal| {
                 matches!(
                     principal,
                     PolicyPrincipal::Wildcard | PolicyPrincipal::Federated(_)
@@ -48,7 +48,7 @@ fn makes_statement_non_public(condition: &Condition) -> bool {
     // A condition does not restrict access if an anonymous request satisfies it. This is possible
     // because anonymous requests have values for some keys. For example, `aws:userid` is
     // `anonymous`.
-    let (principal, context) = (Principal::anonymous(), Context::default());
+    let (principal, context) = (Principal::anonymous(), ConditionContext::default());
     let anonymous_request = Request {
         principal: &principal,
         action: "",

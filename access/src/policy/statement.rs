@@ -24,13 +24,13 @@ pub(super) enum PolicyKind {
 /// negated element, such as `NotAction`, matches if no entry does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct MatchList<T> {
-    pub(super) list: Box<[T]>,
+    pub(super) entries: Box<[T]>,
     pub(super) is_negated: bool,
 }
 
 impl<T> MatchList<T> {
     fn matches_with(&self, entry_matches: impl FnMut(&T) -> bool) -> bool {
-        self.list.iter().any(entry_matches) != self.is_negated
+        self.entries.iter().any(entry_matches) != self.is_negated
     }
 }
 
@@ -55,10 +55,10 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// `position` is the statement's place in the policy, counting from 1.
+    /// `statement_number` is the statement's place in the policy, counting from 1.
     pub(super) fn parse(
         json: &Json,
-        position: usize,
+        statement_number: usize,
         kind: PolicyKind,
         supports_variables: bool,
     ) -> Result<Self, ParseError> {
@@ -76,7 +76,7 @@ impl Statement {
         let elements = StatementElements(elements);
         let sid = elements.parse_sid(kind)?;
         let label = sid.as_ref().map_or_else(
-            || format!("statement {position}"),
+            || format!("statement {statement_number}"),
             |sid| format!("statement {sid:?}"),
         );
         let is_allow = match elements.get("Effect") {
@@ -113,9 +113,9 @@ impl Statement {
             .is_subset_of(&prepared_request.resource_bigrams)
             && self
                 .actions
-                .matches_with(|action| action.matches(request.action, request))
+                .matches_with(|action_pattern| action_pattern.matches(request.action, request))
             && self.resources.as_ref().is_none_or(|resources| {
-                resources.matches_with(|arn| arn.matches(request.resource, request))
+                resources.matches_with(|arn_pattern| arn_pattern.matches(request.resource, request))
             })
             && self
                 .conditions
@@ -134,9 +134,10 @@ impl Statement {
         match &self.principals {
             None => Some(PrincipalMatch::Direct),
             Some(principals) if principals.is_negated => {
-                (!is_exempt(&principals.list, request.principal)).then_some(PrincipalMatch::Direct)
+                (!is_exempt(&principals.entries, request.principal))
+                    .then_some(PrincipalMatch::Direct)
             }
-            Some(principals) => strongest_match(&principals.list, request.principal),
+            Some(principals) => strongest_match(&principals.entries, request.principal),
         }
     }
 }
@@ -146,10 +147,10 @@ fn required_bigrams(resources: &MatchList<ArnPattern>) -> BigramFilter {
         return BigramFilter::default();
     }
     resources
-        .list
+        .entries
         .iter()
-        .fold(BigramFilter::ALL, |bigrams, arn| {
-            bigrams.intersection(arn.bigrams())
+        .fold(BigramFilter::ALL, |bigrams, arn_pattern| {
+            bigrams.intersection(arn_pattern.bigrams())
         })
 }
 
@@ -178,7 +179,7 @@ impl<'a> StatementElements<'a> {
 
     /// Looks up an element such as `Action` or its negated form `NotAction`. Returns the value and
     /// whether the negated form was found. Fails if both forms are present.
-    fn get_either_form(
+    fn get_plain_or_negated(
         &self,
         name: &'static str,
         negated_name: &'static str,
@@ -213,7 +214,10 @@ impl<'a> StatementElements<'a> {
         kind: PolicyKind,
         is_allow: bool,
     ) -> Result<Option<MatchList<PolicyPrincipal>>, ParseError> {
-        match (self.get_either_form("Principal", "NotPrincipal")?, kind) {
+        match (
+            self.get_plain_or_negated("Principal", "NotPrincipal")?,
+            kind,
+        ) {
             (None, PolicyKind::Identity) => Ok(None),
             (Some(_), PolicyKind::Identity) => Err(ParseError::new(
                 "Policy document should not specify a principal.",
@@ -234,7 +238,7 @@ impl<'a> StatementElements<'a> {
                     })
                 })?;
                 Ok(Some(MatchList {
-                    list: entries,
+                    entries,
                     is_negated,
                 }))
             }
@@ -242,7 +246,7 @@ impl<'a> StatementElements<'a> {
     }
 
     fn parse_actions(&self, kind: PolicyKind) -> Result<MatchList<Pattern>, ParseError> {
-        let element = self.get_either_form("Action", "NotAction")?;
+        let element = self.get_plain_or_negated("Action", "NotAction")?;
         let (element, is_negated) =
             element.ok_or_else(|| ParseError::new("Policy statement must contain actions."))?;
         let element_name = if is_negated { "NotAction" } else { "Action" };
@@ -284,7 +288,7 @@ impl<'a> StatementElements<'a> {
         )
         .map_err(|error| error.prepend_location(element_name))?;
         Ok(MatchList {
-            list: entries,
+            entries,
             is_negated,
         })
     }
@@ -294,14 +298,17 @@ impl<'a> StatementElements<'a> {
         kind: PolicyKind,
         supports_variables: bool,
     ) -> Result<Option<MatchList<ArnPattern>>, ParseError> {
-        let (element, is_negated) = match (self.get_either_form("Resource", "NotResource")?, kind) {
-            (None, PolicyKind::Trust) => return Ok(None),
-            (Some(_), PolicyKind::Trust) => {
-                return Err(ParseError::new("Has prohibited field Resource"));
-            }
-            (None, _) => return Err(ParseError::new("Policy statement must contain resources.")),
-            (Some(element), _) => element,
-        };
+        let (element, is_negated) =
+            match (self.get_plain_or_negated("Resource", "NotResource")?, kind) {
+                (None, PolicyKind::Trust) => return Ok(None),
+                (Some(_), PolicyKind::Trust) => {
+                    return Err(ParseError::new("Has prohibited field Resource"));
+                }
+                (None, _) => {
+                    return Err(ParseError::new("Policy statement must contain resources."));
+                }
+                (Some(element), _) => element,
+            };
         let element_name = if is_negated {
             "NotResource"
         } else {
@@ -316,7 +323,7 @@ impl<'a> StatementElements<'a> {
         )
         .map_err(|error| error.prepend_location(element_name))?;
         Ok(Some(MatchList {
-            list: entries,
+            entries,
             is_negated,
         }))
     }
@@ -334,7 +341,8 @@ impl<'a> StatementElements<'a> {
         };
         let mut all_conditions = Vec::new();
         for (operator_name, values_by_key) in operators {
-            let conditions = Condition::parse_all(operator_name, values_by_key, supports_variables);
+            let conditions =
+                Condition::parse_operator_block(operator_name, values_by_key, supports_variables);
             all_conditions.extend(conditions.map_err(|error| {
                 error
                     .prepend_location(operator_name)
@@ -348,7 +356,7 @@ impl<'a> StatementElements<'a> {
 fn parse_list<T>(
     element: &Json,
     empty_list_message: &str,
-    parse: impl Fn(&str) -> Result<T, ParseError>,
+    parse_entry: impl Fn(&str) -> Result<T, ParseError>,
 ) -> Result<Box<[T]>, ParseError> {
     let strings = element.as_strings().ok_or_else(|| {
         ParseError::new("Syntax errors in policy. Expected a string or a list of strings")
@@ -356,5 +364,5 @@ fn parse_list<T>(
     if strings.is_empty() {
         return Err(ParseError::new(empty_list_message));
     }
-    strings.into_iter().map(parse).collect()
+    strings.into_iter().map(parse_entry).collect()
 }

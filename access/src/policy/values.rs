@@ -24,8 +24,8 @@ pub(super) fn parse_number(text: &str) -> Option<i128> {
         return None;
     }
     let padding_digit_count = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
-    let fraction = fraction.parse::<i128>().ok()? * 10_i128.pow(padding_digit_count);
-    let value = integer.parse::<i128>().ok()? * FIXED_POINT_SCALE + fraction;
+    let fraction_billionths = fraction.parse::<i128>().ok()? * 10_i128.pow(padding_digit_count);
+    let value = integer.parse::<i128>().ok()? * FIXED_POINT_SCALE + fraction_billionths;
     Some(if is_negative { -value } else { value })
 }
 
@@ -59,26 +59,25 @@ pub(super) fn parse_date(text: &str) -> Option<i128> {
 /// Parses `10:00Z`, `10:00:00+02:00` or `10:00:00.5Z` into nanoseconds since midnight UTC.
 fn parse_time_of_day(text: &str) -> Option<i128> {
     let zone_start = text.find(['Z', '+', '-'])?;
-    let (time_text, zone) = text.split_at(zone_start);
-    let offset_minutes = match zone.split_at(1) {
+    let (time_text, zone_text) = text.split_at(zone_start);
+    let offset_minutes = match zone_text.split_at(1) {
         ("Z", "") => 0,
         ("+", zone) => parse_hh_mm_as_minutes(zone)?,
         ("-", zone) => -parse_hh_mm_as_minutes(zone)?,
         _ => return None,
     };
-    let (hours_and_minutes, seconds) = match time_text.char_indices().nth("10:00".len()) {
+    let (hours_and_minutes, seconds_text) = match time_text.char_indices().nth("10:00".len()) {
         Some((index, ':')) => (&time_text[..index], &time_text[index + 1..]),
         Some(_) => return None,
         None => (time_text, "00"),
     };
-    let whole_seconds_text = seconds.split('.').next()?;
-    let seconds = parse_number(seconds).filter(|_| {
-        parse_digits(whole_seconds_text, 2)
-            .is_some_and(|whole_seconds_text| whole_seconds_text < 60)
+    let whole_seconds_text = seconds_text.split('.').next()?;
+    let seconds_ns = parse_number(seconds_text).filter(|_| {
+        parse_digits(whole_seconds_text, 2).is_some_and(|whole_seconds| whole_seconds < 60)
     })?;
     Some(
         (parse_hh_mm_as_minutes(hours_and_minutes)? - offset_minutes) * 60 * FIXED_POINT_SCALE
-            + seconds,
+            + seconds_ns,
     )
 }
 
@@ -110,10 +109,10 @@ pub struct Network {
 impl Network {
     /// Parses `203.0.113.0/24`, `2001:db8::/32`, or a single address.
     pub fn parse(text: &str) -> Option<Self> {
-        let (address, prefix_len_text) = text
+        let (address_text, prefix_len_text) = text
             .split_once('/')
             .map_or((text, None), |(address, prefix)| (address, Some(prefix)));
-        let address: IpAddr = address.parse().ok()?;
+        let address: IpAddr = address_text.parse().ok()?;
         let address_bits = if address.is_ipv4() { 32 } else { 128 };
         let prefix_len = match prefix_len_text {
             Some(prefix_len_text)
@@ -225,9 +224,9 @@ mod tests {
 
     #[test]
     fn network_contains_its_addresses() {
-        let contains = |network: &str, address: &str| {
-            Network::parse(network)
-                .expect(network)
+        let contains = |cidr: &str, address: &str| {
+            Network::parse(cidr)
+                .expect(cidr)
                 .contains(address.parse().expect(address))
         };
         assert!(

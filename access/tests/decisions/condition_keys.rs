@@ -3,7 +3,7 @@
 
 use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{
-    KeyAvailability, applies_to_action, availability, with_dependent_actions,
+    KeyAvailability, applies_to_action, availability_of_key, with_dependent_actions,
 };
 use tenfour_access::{Policy, Principal};
 
@@ -35,19 +35,20 @@ fn documented_keys_are_available_for_their_actions() {
     assert!(lines.len() > 100);
     for line in lines {
         let mut columns = line.split(' ');
-        let key = columns.next().unwrap();
-        let key_availability = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
+        let condition_key = columns.next().unwrap();
+        let key_availability = availability_of_key(condition_key)
+            .unwrap_or_else(|| panic!("{condition_key} is unknown"));
         for action in columns {
             let is_supplied = match key_availability {
                 KeyAvailability::AnyAction => true,
                 KeyAvailability::OnlyActions(actions) => with_dependent_actions(actions)
                     .any(|supplying_action| supplying_action[3..] == *action),
-                KeyAvailability::Absent | KeyAvailability::BucketTag => false,
+                KeyAvailability::UnsupportedFeature | KeyAvailability::BucketTag => false,
             };
             assert_eq!(
                 is_supplied,
-                !UNSUPPORTED_KEYS.contains(&key),
-                "{key} for {action}"
+                !UNSUPPORTED_KEYS.contains(&condition_key),
+                "{condition_key} for {action}"
             );
         }
     }
@@ -137,10 +138,10 @@ fn policy_stays_public_if_anonymous_caller_can_satisfy_its_condition() {
 #[test]
 fn oidc_provider_name_may_have_trailing_slash() {
     let provider_arn = "arn:aws:iam::000000000000:oidc-provider/id.example";
-    for slash in ["", "/"] {
+    for trailing_slash in ["", "/"] {
         let trust_policy = format!(
-            r#"{{"Effect": "Allow", "Principal": {{"Federated": "{provider_arn}{slash}"}}, "Action": "sts:AssumeRoleWithWebIdentity",
-                "Condition": {{"StringNotEquals": {{"id.example{slash}:sub": "mallory"}}}}}}"#
+            r#"{{"Effect": "Allow", "Principal": {{"Federated": "{provider_arn}{trailing_slash}"}}, "Action": "sts:AssumeRoleWithWebIdentity",
+                "Condition": {{"StringNotEquals": {{"id.example{trailing_slash}:sub": "mallory"}}}}}}"#
         );
         let may_assume = |subject| {
             let (principal, claims) = (
@@ -160,9 +161,12 @@ fn oidc_provider_name_may_have_trailing_slash() {
                 )
                 .is_allowed
         };
-        assert!(may_assume("alice") && !may_assume("mallory"), "{slash:?}");
+        assert!(
+            may_assume("alice") && !may_assume("mallory"),
+            "{trailing_slash:?}"
+        );
         let home_dir_policy = format!(
-            r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{slash}:sub}}"}}"#
+            r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{trailing_slash}:sub}}"}}"#
         );
         let claims = context(&[("id.example:sub", "a")]);
         let scenario = Scenario {

@@ -403,18 +403,18 @@ fn condition_holds(effect: &str, condition_json: &str, context_entries: &[(&str,
 
 #[test]
 fn operators_evaluate_as_documented() {
-    for (heading, condition_json, context_entries, should_hold) in
+    for (label, condition_json, context_entries, should_hold) in
         OPERATOR_CASES.iter().chain(SET_OPERATOR_CASES)
     {
         assert_eq!(
             condition_holds("Allow", condition_json, context_entries),
             *should_hold,
-            "{heading}: {condition_json} with {context_entries:?}"
+            "{label}: {condition_json} with {context_entries:?}"
         );
         assert_eq!(
             condition_holds("Deny", condition_json, context_entries),
             *should_hold,
-            "{heading}: {condition_json} with {context_entries:?}, in a Deny"
+            "{label}: {condition_json} with {context_entries:?}, in a Deny"
         );
     }
 }
@@ -582,7 +582,7 @@ fn resources_match_as_documented() {
         ),
     ];
     let request_context = context(&[("s3:prefix", "*")]);
-    for (heading, version, resource_pattern, resource, should_match) in cases {
+    for (label, version, resource_pattern, resource, should_match) in cases {
         let policy_json = format!(
             r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{resource_pattern}"}}}}"#
         );
@@ -602,10 +602,10 @@ fn resources_match_as_documented() {
             resource,
             context: &request_context,
         };
-        let decision = tenfour_access::decide(&applicable_policies, &request);
+        let decision = tenfour_access::authorize_request(&applicable_policies, &request);
         assert_eq!(
             decision.is_allowed, should_match,
-            "{heading}: {resource_pattern} and {resource}"
+            "{label}: {resource_pattern} and {resource}"
         );
     }
 }

@@ -224,7 +224,7 @@ fn invalid_identity_policies_are_rejected() {
 
 #[test]
 fn invalid_bucket_policies_are_rejected() {
-    let build_policy = |principal_element: &str, resource_json: &str| {
+    let build_policy_json = |principal_element: &str, resource_json: &str| {
         document(&format!(
             r#"{{"Effect": "Allow", {principal_element} "Action": "s3:GetObject", "Resource": {resource_json}}}"#
         ))
@@ -232,94 +232,97 @@ fn invalid_bucket_policies_are_rejected() {
     let (any_principal, object_resource) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
     let cases = [
         (
-            build_policy("", object_resource),
+            build_policy_json("", object_resource),
             "Missing required field Principal",
         ),
         (
-            build_policy(r#""Principal": "alice","#, object_resource),
+            build_policy_json(r#""Principal": "alice","#, object_resource),
             "Invalid principal in policy",
         ),
         (
-            build_policy(r#""Principal": {"AWS": "alice"},"#, object_resource),
+            build_policy_json(r#""Principal": {"AWS": "alice"},"#, object_resource),
             "Invalid principal in policy: \"AWS\":\"alice\" (at Statement[1].Principal)",
         ),
         (
-            build_policy(r#""Principal": {"AWS": []},"#, object_resource),
+            build_policy_json(r#""Principal": {"AWS": []},"#, object_resource),
             "Invalid principal in policy",
         ),
         (
-            build_policy(
+            build_policy_json(
                 r#""Principal": {"AWS": "arn:aws:iam::000000000000:user/*"},"#,
                 object_resource,
             ),
             "Invalid principal in policy",
         ),
         (
-            build_policy(
+            build_policy_json(
                 r#""Principal": {"AWS": "arn:aws:iam::000000000000:group/a"},"#,
                 object_resource,
             ),
             "Invalid principal in policy",
         ),
         (
-            build_policy(
+            build_policy_json(
                 r#""Principal": {"AWS": "arn:aws:sts::000000000000:assumed-role/a"},"#,
                 object_resource,
             ),
             "Invalid principal in policy",
         ),
         (
-            build_policy(r#""Principal": {"Users": "a"},"#, object_resource),
+            build_policy_json(r#""Principal": {"Users": "a"},"#, object_resource),
             "Invalid principal in policy",
         ),
         (
-            build_policy(
+            build_policy_json(
                 r#""NotPrincipal": {"AWS": "000000000000"},"#,
                 object_resource,
             ),
             "NotPrincipal must be used with \"Effect\":\"Deny\"",
         ),
         (
-            build_policy(any_principal, r#""*""#),
+            build_policy_json(any_principal, r#""*""#),
             "Policy has invalid resource",
         ),
         (
-            build_policy(any_principal, r#""arn:aws:s3:::other/*""#),
+            build_policy_json(any_principal, r#""arn:aws:s3:::other/*""#),
             "Policy has invalid resource",
         ),
         (
-            build_policy(any_principal, r#""arn:aws:s3:::data*""#),
+            build_policy_json(any_principal, r#""arn:aws:s3:::data*""#),
             "Policy has invalid resource",
         ),
         (
-            build_policy(any_principal, r#""arn:aws:s3:::data-2/*""#),
+            build_policy_json(any_principal, r#""arn:aws:s3:::data-2/*""#),
             "Policy has invalid resource",
         ),
         (
-            build_policy(any_principal, r#""arn:*:s3:::data/*""#),
+            build_policy_json(any_principal, r#""arn:*:s3:::data/*""#),
             "Policy has invalid resource",
         ),
         (
-            build_policy(
+            build_policy_json(
                 any_principal,
                 r#"["arn:aws:s3:::data/*", "arn:aws:s3:::dat?/a"]"#,
             ),
             "Policy has invalid resource",
         ),
         (
-            build_policy(any_principal, r#""arn:aws:s3:::data""#),
+            build_policy_json(any_principal, r#""arn:aws:s3:::data""#),
             "Action does not apply to any resource(s) in statement (at statement 1)",
         ),
         (
-            build_policy(any_principal, object_resource).replace("s3:GetObject", "s3:ListBucket"),
+            build_policy_json(any_principal, object_resource)
+                .replace("s3:GetObject", "s3:ListBucket"),
             "Action does not apply to any resource(s) in statement",
         ),
         (
-            build_policy(any_principal, object_resource).replace("s3:GetObject", "s3:GetObjekt"),
+            build_policy_json(any_principal, object_resource)
+                .replace("s3:GetObject", "s3:GetObjekt"),
             "Policy has invalid action",
         ),
         (
-            build_policy(any_principal, object_resource).replace("s3:GetObject", "iam:GetUser"),
+            build_policy_json(any_principal, object_resource)
+                .replace("s3:GetObject", "iam:GetUser"),
             "Policy has invalid action",
         ),
     ];
@@ -330,7 +333,7 @@ fn invalid_bucket_policies_are_rejected() {
             "got error: {error}\n  expected: {expected_message}\n  policy: {policy_json}"
         );
     }
-    let valid_policy = build_policy(
+    let valid_policy = build_policy_json(
         any_principal,
         r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#,
     );
@@ -343,8 +346,8 @@ fn invalid_bucket_policies_are_rejected() {
         "no error"
     );
     for action_pattern in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
-        let policy_json =
-            build_policy(any_principal, object_resource).replace("s3:GetObject", action_pattern);
+        let policy_json = build_policy_json(any_principal, object_resource)
+            .replace("s3:GetObject", action_pattern);
         assert_eq!(
             error_message(Policy::parse_bucket(&policy_json, "data")),
             "no error",

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    ApplicablePolicies, Context, Credential, Directory, Identity, NamedPolicy, Policy, Principal,
-    Request, Session, decide,
+    ApplicablePolicies, ConditionContext, Credential, Directory, Identity, NamedPolicy, Policy,
+    Principal, Request, Session, authorize_request,
 };
 
 const USER_ARN: &str = "arn:aws:iam::000000000000:user/alice";
@@ -78,7 +78,7 @@ impl AuthorizationCase {
         ];
         let documents: std::collections::BTreeMap<_, _> = documents
             .into_iter()
-            .map(|(name, json)| (name.to_owned(), json.to_string()))
+            .map(|(document_key, json)| (document_key.to_owned(), json.to_string()))
             .collect();
         let credential = |access_key, is_root| Credential {
             access_key,
@@ -111,7 +111,7 @@ impl AuthorizationCase {
                     identity_policies: Vec::new(),
                     permissions_boundary: None,
                     session_policies: Vec::new(),
-                    owner: None,
+                    canonical_id: None,
                 };
             }
             Caller::User => return (*directory.identity_for_key("KEY").unwrap()).clone(),
@@ -161,7 +161,7 @@ impl AuthorizationCase {
                 policy: policy.with_principal_ids(&principal_ids),
             }
         });
-        let mut context = Context::default();
+        let mut context = ConditionContext::default();
         context.add("aws:SourceIp", "203.0.113.7");
         for (key, value) in &self.header_condition_keys {
             context.add(key, *value);
@@ -176,9 +176,10 @@ impl AuthorizationCase {
         let applicable_policies = ApplicablePolicies {
             identity_policies: &identity.identity_policies,
             permissions_boundary: identity.permissions_boundary.as_deref(),
-            session: &identity.session_policies,
+            session_policies: &identity.session_policies,
             resource_policy: bucket_policy.as_ref(),
-            is_bucket_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
+            is_bucket_owner: self.user_owns_bucket
+                && identity.canonical_id.as_deref() == Some("KEY"),
             acl_allow_reason: None,
             restrict_public_buckets: true,
         };
@@ -188,7 +189,7 @@ impl AuthorizationCase {
             resource: self.resource,
             context: &context,
         };
-        decide(&applicable_policies, &request).is_allowed
+        authorize_request(&applicable_policies, &request).is_allowed
     }
 
     /// Returns a copy of the case whose bucket policy has no `Allow` statement for any of

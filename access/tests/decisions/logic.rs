@@ -51,7 +51,7 @@ fn explicit_deny_always_wins() {
             ..allowing_scenario
         },
         Scenario {
-            session: &[ALLOW_GET, &allow_and_deny],
+            session_policies: &[ALLOW_GET, &allow_and_deny],
             ..allowing_scenario
         },
         Scenario {
@@ -61,7 +61,7 @@ fn explicit_deny_always_wins() {
     ] {
         assert!(!scenario.can_get_object(&alice));
         assert!(
-            scenario.can_get_object(&root()) == scenario.session.is_empty(),
+            scenario.can_get_object(&root()) == scenario.session_policies.is_empty(),
             "root must be allowed unless a session policy denies the request"
         );
     }
@@ -108,7 +108,7 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                session: &[ALLOW_GET],
+                session_policies: &[ALLOW_GET],
                 ..no_policies
             },
             false,
@@ -117,7 +117,7 @@ fn boundaries_and_session_policies_restrict_access() {
             Scenario {
                 identity_policy: ALLOW_GET,
                 boundary_policy: ALLOW_GET,
-                session: &[ALLOW_GET, ALLOW_GET],
+                session_policies: &[ALLOW_GET, ALLOW_GET],
                 ..no_policies
             },
             true,
@@ -133,7 +133,7 @@ fn boundaries_and_session_policies_restrict_access() {
         (
             Scenario {
                 identity_policy: ALLOW_GET,
-                session: &[ALLOW_GET, ALLOW_PUT],
+                session_policies: &[ALLOW_GET, ALLOW_PUT],
                 ..no_policies
             },
             true,
@@ -141,7 +141,7 @@ fn boundaries_and_session_policies_restrict_access() {
         (
             Scenario {
                 identity_policy: ALLOW_GET,
-                session: &[ALLOW_PUT, ALLOW_GET],
+                session_policies: &[ALLOW_PUT, ALLOW_GET],
                 ..no_policies
             },
             true,
@@ -149,7 +149,7 @@ fn boundaries_and_session_policies_restrict_access() {
         (
             Scenario {
                 identity_policy: ALLOW_GET,
-                session: &[ALLOW_PUT, ALLOW_PUT],
+                session_policies: &[ALLOW_PUT, ALLOW_PUT],
                 ..no_policies
             },
             false,
@@ -164,7 +164,7 @@ fn boundaries_and_session_policies_restrict_access() {
         (
             Scenario {
                 is_bucket_owner: true,
-                session: &[ALLOW_PUT],
+                session_policies: &[ALLOW_PUT],
                 ..no_policies
             },
             false,
@@ -187,7 +187,7 @@ fn boundaries_and_session_policies_restrict_access() {
         (
             Scenario {
                 has_acl_grant: true,
-                session: &[ALLOW_PUT],
+                session_policies: &[ALLOW_PUT],
                 ..no_policies
             },
             false,
@@ -199,12 +199,12 @@ fn boundaries_and_session_policies_restrict_access() {
             "identity policy: {}, boundary: {}, session policies: {:?}",
             scenario.identity_policy,
             scenario.boundary_policy,
-            scenario.session
+            scenario.session_policies
         );
     }
     assert!(
         !Scenario {
-            session: &[ALLOW_PUT],
+            session_policies: &[ALLOW_PUT],
             ..no_policies
         }
         .can_get_object(&root()),
@@ -212,7 +212,7 @@ fn boundaries_and_session_policies_restrict_access() {
     );
     assert!(
         Scenario {
-            session: &[ALLOW_GET],
+            session_policies: &[ALLOW_GET],
             ..no_policies
         }
         .can_get_object(&root())
@@ -283,7 +283,7 @@ fn bucket_policy_applies_to_named_principals() {
             .map(|requester| scenario.can_get_object(requester));
         assert_eq!(actual_allowed, expected_allowed, "{principal_json}");
     }
-    let boundary_and_session_limits = |principal_json: &str, requester: &Principal| {
+    let boundary_and_session_deny = |principal_json: &str, requester: &Principal| {
         let policy = bucket_allow_statement(principal_json);
         let allowed_with_boundary = Scenario {
             resource_policy: &policy,
@@ -293,7 +293,7 @@ fn bucket_policy_applies_to_named_principals() {
         .can_get_object(requester);
         let allowed_with_session_policy = Scenario {
             resource_policy: &policy,
-            session: &[ALLOW_PUT],
+            session_policies: &[ALLOW_PUT],
             ..Scenario::default()
         }
         .can_get_object(requester);
@@ -301,20 +301,20 @@ fn bucket_policy_applies_to_named_principals() {
     };
     let role_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account_id}:role/reader"}}"#);
     assert_eq!(
-        boundary_and_session_limits(&role_principal_json, &role_session),
+        boundary_and_session_deny(&role_principal_json, &role_session),
         (true, true),
         "a grant to a role must be limited by both the boundary and the session policy"
     );
     let session_principal_json =
         format!(r#"{{"AWS": "arn:aws:sts::{account_id}:assumed-role/reader/job"}}"#);
     assert_eq!(
-        boundary_and_session_limits(&session_principal_json, &role_session),
+        boundary_and_session_deny(&session_principal_json, &role_session),
         (false, false),
         "a grant to a role session must be limited by neither the boundary nor the session policy"
     );
     let user_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account_id}:user/alice"}}"#);
     assert_eq!(
-        boundary_and_session_limits(&user_principal_json, &alice),
+        boundary_and_session_deny(&user_principal_json, &alice),
         (false, true),
         "a grant to a user must be limited by the session policy but not by the boundary"
     );
@@ -400,7 +400,7 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
 #[test]
 fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
     let allow_assume_role = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
-    let trust_statement = |principal_json: &str| {
+    let build_trust_statement = |principal_json: &str| {
         format!(
             r#"{{"Effect": "Allow", "Principal": {principal_json}, "Action": "sts:AssumeRole"}}"#
         )
@@ -428,16 +428,16 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
         !is_allowed(allow_assume_role, "", &alice)
             && !is_allowed(
                 allow_assume_role,
-                &trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#),
+                &build_trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#),
                 &alice
             )
     );
     assert!(is_allowed(
         "",
-        &trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#),
+        &build_trust_statement(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#),
         &alice
     ));
-    let account_trust_statement = trust_statement(r#"{"AWS": "000000000000"}"#);
+    let account_trust_statement = build_trust_statement(r#"{"AWS": "000000000000"}"#);
     assert!(
         is_allowed(allow_assume_role, &account_trust_statement, &alice)
             && !is_allowed("", &account_trust_statement, &alice),
@@ -448,7 +448,7 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
     for provider_name_or_arn in [provider_arn, "id.example.com/realm"] {
         assert!(is_allowed(
             "",
-            &trust_statement(&format!(r#"{{"Federated": "{provider_name_or_arn}"}}"#)),
+            &build_trust_statement(&format!(r#"{{"Federated": "{provider_name_or_arn}"}}"#)),
             &web_identity
         ));
     }
@@ -456,7 +456,7 @@ fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
         !is_allowed("", &account_trust_statement, &web_identity)
             && !is_allowed(
                 "",
-                &trust_statement(r#"{"Federated": "id.example.com"}"#),
+                &build_trust_statement(r#"{"Federated": "id.example.com"}"#),
                 &web_identity
             )
     );

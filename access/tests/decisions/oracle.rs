@@ -6,7 +6,7 @@ use crate::scenario::{Scenario, context, role_session_principal, root, user};
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Value, json};
-use tenfour_access::{Context, Principal, PrincipalKind};
+use tenfour_access::{ConditionContext, Principal, PrincipalKind};
 
 /// Matches `text` against a wildcard pattern by exhaustive backtracking.
 fn matches_glob_chars(pattern: &[char], text: &[char]) -> bool {
@@ -48,7 +48,7 @@ struct TestRequest {
 }
 
 impl TestRequest {
-    fn context(&self) -> Context {
+    fn context(&self) -> ConditionContext {
         context(&self.context_entries)
     }
 
@@ -63,7 +63,7 @@ impl TestRequest {
     /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern contains that variable
     /// and the principal has no name.
     fn substitute_username(&self, pattern: &str) -> Option<String> {
-        match &self.principal.name {
+        match &self.principal.user_name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),
             None => (!pattern.contains("${aws:username}")).then(|| pattern.to_owned()),
         }
@@ -176,7 +176,7 @@ impl TestRequest {
 struct ReferencePolicies {
     identity_statements: Vec<Value>,
     boundary_statements: Vec<Value>,
-    session: Vec<Value>,
+    session_statements: Vec<Value>,
     bucket_statements: Vec<Value>,
     is_bucket_owner: bool,
 }
@@ -184,20 +184,20 @@ struct ReferencePolicies {
 impl ReferencePolicies {
     fn is_allowed(&self, request: &TestRequest) -> bool {
         let principal_kind = request.principal.kind;
-        if principal_kind == PrincipalKind::Root && self.session.is_empty() {
+        if principal_kind == PrincipalKind::Root && self.session_statements.is_empty() {
             return true;
         }
-        let limiting_policies = [&self.boundary_statements, &self.session];
+        let limiting_policies = [&self.boundary_statements, &self.session_statements];
         let boundary_and_session_allow = limiting_policies
             .iter()
             .all(|policy| policy.is_empty() || request.is_allowed_by(policy));
         if principal_kind == PrincipalKind::Root {
-            return boundary_and_session_allow && !request.is_denied_by(&self.session);
+            return boundary_and_session_allow && !request.is_denied_by(&self.session_statements);
         }
         let all_policies = [
             &self.identity_statements,
             &self.boundary_statements,
-            &self.session,
+            &self.session_statements,
             &self.bucket_statements,
         ];
         if all_policies
@@ -216,7 +216,7 @@ impl ReferencePolicies {
             .map(|statement| request.principal_match_strength(&statement["Principal"]))
             .max();
         let bypasses_boundary_and_session =
-            self.session.is_empty() || principal_kind == PrincipalKind::AssumedRole;
+            self.session_statements.is_empty() || principal_kind == PrincipalKind::AssumedRole;
         match best_match_strength.unwrap_or(0) {
             3 if bypasses_boundary_and_session => true,
             2 | 3 => boundary_and_session_allow,
@@ -327,15 +327,23 @@ fn arb_policies() -> impl Strategy<Value = ReferencePolicies> {
         arb_statements(true),
         any::<bool>(),
     );
-    strategies.prop_map(|(identity, boundary, session, bucket, is_bucket_owner)| {
-        ReferencePolicies {
-            identity_statements: identity,
-            boundary_statements: boundary,
-            session,
-            bucket_statements: bucket,
+    strategies.prop_map(
+        |(
+            identity_statements,
+            boundary_statements,
+            session_statements,
+            bucket_statements,
             is_bucket_owner,
-        }
-    })
+        )| {
+            ReferencePolicies {
+                identity_statements,
+                boundary_statements,
+                session_statements,
+                bucket_statements,
+                is_bucket_owner,
+            }
+        },
+    )
 }
 
 fn arb_request() -> impl Strategy<Value = TestRequest> {
@@ -356,7 +364,7 @@ fn arb_request() -> impl Strategy<Value = TestRequest> {
         let value = select(&["", "a", "alice", "ab", "bab", "ababba"][..]);
         prop::option::of(value).prop_map(move |value| value.map(|value| (key, value)))
     };
-    let tags = prop::collection::vec(
+    let tag_key_entries = prop::collection::vec(
         select(&["a", "b", "ab"][..]).prop_map(|tag| ("aws:TagKeys", tag)),
         0..3,
     );
@@ -372,7 +380,7 @@ fn arb_request() -> impl Strategy<Value = TestRequest> {
         select(resources.to_vec()),
         optional_context_entry("s3:prefix"),
         optional_context_entry("s3:delimiter"),
-        tags,
+        tag_key_entries,
     )
         .prop_map(|(principal, action, resource, prefix, delimiter, tags)| {
             let context_entries = prefix.into_iter().chain(delimiter).chain(tags).collect();
@@ -398,10 +406,10 @@ proptest! {
 
     #[test]
     fn decisions_match_reference_evaluator(arb_policies in arb_policies(), test_request in arb_request()) {
-        let texts = [&arb_policies.identity_statements, &arb_policies.boundary_statements, &arb_policies.session, &arb_policies.bucket_statements].map(|policy| join_statements(policy));
+        let texts = [&arb_policies.identity_statements, &arb_policies.boundary_statements, &arb_policies.session_statements, &arb_policies.bucket_statements].map(|policy| join_statements(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
-        let scenario = Scenario { identity_policy: identity, boundary_policy: boundary, session, resource_policy: bucket, is_bucket_owner: arb_policies.is_bucket_owner, ..Scenario::default() };
+        let scenario = Scenario { identity_policy: identity, boundary_policy: boundary, session_policies: session, resource_policy: bucket, is_bucket_owner: arb_policies.is_bucket_owner, ..Scenario::default() };
         let decision = scenario.decide(&test_request.principal, test_request.action, test_request.resource, &test_request.context());
         prop_assert_eq!(decision.is_allowed, arb_policies.is_allowed(&test_request), "{}", decision);
     }
@@ -423,7 +431,7 @@ proptest! {
         statement[if is_negated { "NotResource" } else { "Resource" }] = json!(patterns);
         let statement = statement.to_string();
         let scenario = Scenario { identity_policy: &statement, ..Scenario::default() };
-        let decision = scenario.decide(&user("alice"), "s3:GetObject", &resource, &Context::default());
+        let decision = scenario.decide(&user("alice"), "s3:GetObject", &resource, &ConditionContext::default());
         let is_any_match = patterns.iter().any(|pattern| matches_glob(&pattern.replace("${aws:username}", "alice"), &resource));
         prop_assert_eq!(decision.is_allowed, is_any_match != is_negated, "{} {}", statement, resource);
     }

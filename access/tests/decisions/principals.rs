@@ -5,7 +5,8 @@ use crate::scenario::document;
 use std::collections::BTreeMap;
 use tenfour_access::directory::PolicyHolder;
 use tenfour_access::{
-    ApplicablePolicies, Context, Directory, NamedPolicy, Policy, Request, decide,
+    ApplicablePolicies, ConditionContext, Directory, NamedPolicy, Policy, Request,
+    authorize_request,
 };
 
 const IAM_ARN_PREFIX: &str = "arn:aws:iam::000000000000";
@@ -54,17 +55,17 @@ fn is_denied(policy: &Policy, directory: &Directory, requester: PolicyHolder<'_>
         principal,
         action: "s3:GetObject",
         resource: "arn:aws:s3:::data/a",
-        context: &Context::default(),
+        context: &ConditionContext::default(),
     };
-    !decide(&applicable_policies, &request).is_allowed
+    !authorize_request(&applicable_policies, &request).is_allowed
 }
 
 #[test]
 fn principal_arn_must_match_exactly() {
     let directory = directory_with_user("Alice", "/staff/", "1");
-    let is_valid = |text: &str| {
+    let is_valid = |policy_json: &str| {
         directory
-            .bind_bucket_policy_principals(&Policy::parse_resource(text).unwrap())
+            .bind_bucket_policy_principals(&Policy::parse_resource(policy_json).unwrap())
             .is_ok()
     };
     for (arn, expected_valid) in [
@@ -86,7 +87,7 @@ fn principal_arn_must_match_exactly() {
 }
 
 #[test]
-fn bound_policy_follows_rename_but_not_name_reuse() {
+fn bound_policy_follows_renamed_user_but_not_recreated_user() {
     let (original_directory, renamed_directory, recreated_directory) = (
         directory_with_user("Alice", "/", "1"),
         directory_with_user("Carol", "/hr/", "1"),

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 use tenfour_access::{
-    ACCOUNT_ID, ApplicablePolicies, Context, Decision, NamedPolicy, Policy, Principal,
-    PrincipalKind, Request, decide,
+    ACCOUNT_ID, ApplicablePolicies, ConditionContext, Decision, NamedPolicy, Policy, Principal,
+    PrincipalKind, Request, authorize_request,
 };
 
 pub fn user(name: &str) -> Principal {
@@ -13,7 +13,7 @@ pub fn user(name: &str) -> Principal {
         role_arn: None,
         issuer: None,
         id: format!("AIDA{name}"),
-        name: Some(name.to_owned()),
+        user_name: Some(name.to_owned()),
         canonical_id: Some(format!("key-{name}")),
     }
 }
@@ -26,7 +26,7 @@ pub fn role_session_principal() -> Principal {
         role_arn: Some(format!("arn:aws:iam::{ACCOUNT_ID}:role/reader")),
         issuer: None,
         id: "AROAreader:job".to_owned(),
-        name: None,
+        user_name: None,
         canonical_id: None,
     }
 }
@@ -36,13 +36,13 @@ pub fn root() -> Principal {
     Principal {
         kind: PrincipalKind::Root,
         arn,
-        name: None,
+        user_name: None,
         ..user("root")
     }
 }
 
-pub fn context(entries: &[(&str, &str)]) -> Context {
-    let mut context = Context::default();
+pub fn context(entries: &[(&str, &str)]) -> ConditionContext {
+    let mut context = ConditionContext::default();
     for (key, value) in entries {
         context.add(key, *value);
     }
@@ -55,7 +55,7 @@ pub fn context(entries: &[(&str, &str)]) -> Context {
 pub struct Scenario<'a> {
     pub identity_policy: &'a str,
     pub boundary_policy: &'a str,
-    pub session: &'a [&'a str],
+    pub session_policies: &'a [&'a str],
     /// The bucket policy, or a role's trust policy.
     pub resource_policy: &'a str,
     pub is_bucket_owner: bool,
@@ -90,13 +90,13 @@ impl Scenario<'_> {
         principal: &Principal,
         action: &str,
         resource: &str,
-        context: &Context,
+        context: &ConditionContext,
     ) -> Decision {
         let identity_policies: Vec<_> = parse_named_policy("identity", self.identity_policy)
             .into_iter()
             .collect();
         let session_policies: Vec<_> = self
-            .session
+            .session_policies
             .iter()
             .filter_map(|text| parse_named_policy("session", text))
             .collect();
@@ -107,13 +107,13 @@ impl Scenario<'_> {
         let applicable_policies = ApplicablePolicies {
             identity_policies: &identity_policies,
             permissions_boundary: boundary.as_deref(),
-            session: &session_policies,
+            session_policies: &session_policies,
             resource_policy: resource_policy.as_deref(),
             is_bucket_owner: self.is_bucket_owner,
             acl_allow_reason: self.has_acl_grant.then_some("the ACL"),
             restrict_public_buckets: self.restrict_public_buckets,
         };
-        decide(
+        authorize_request(
             &applicable_policies,
             &Request {
                 principal,
@@ -130,7 +130,7 @@ impl Scenario<'_> {
             principal,
             "s3:GetObject",
             "arn:aws:s3:::data/a",
-            &Context::default(),
+            &ConditionContext::default(),
         )
         .is_allowed
     }

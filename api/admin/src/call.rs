@@ -6,7 +6,7 @@ use hyper::header;
 use hyper::http::request::Parts;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tenfour_access::{Context, Identity, Session};
+use tenfour_access::{ConditionContext, Identity, Session};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::{RequestContext, Requester};
@@ -48,7 +48,7 @@ pub struct Call {
     /// Properties of the request's connection, such as its source address and whether it uses TLS.
     pub request_context: RequestContext,
     /// The global condition keys of this call, such as `aws:SourceIp`, for policy evaluation.
-    pub condition_keys: Context,
+    pub condition_keys: ConditionContext,
 }
 
 impl Call {
@@ -94,7 +94,7 @@ impl Parameters {
     }
 
     /// Returns a parameter's value, or a `ValidationError` if it is absent or empty.
-    pub fn required(&self, name: &str) -> Result<&str, ApiError> {
+    pub fn get_required(&self, name: &str) -> Result<&str, ApiError> {
         self.get(name).ok_or_else(|| {
             let message = format!(
                 "1 validation error detected: Value at '{name}' failed to satisfy constraint: \
@@ -105,7 +105,7 @@ impl Parameters {
     }
 
     /// Returns the members of a list: `Name.member.1`, `Name.member.2` and so on.
-    pub fn list(&self, name: &str) -> Vec<&str> {
+    pub fn get_list(&self, name: &str) -> Vec<&str> {
         let member = |index: usize| self.get(&format!("{name}.member.{index}"));
         (1..).map_while(member).collect()
     }
@@ -113,7 +113,7 @@ impl Parameters {
     /// Reads a list of structures, whose parameters are named `Name.member.1.Field` and so on.
     /// Returns the values of `field_names` for each member. Stops at the first member that has none
     /// of these fields.
-    pub fn list_struct_members<const N: usize>(
+    pub fn get_struct_list<const N: usize>(
         &self,
         name: &str,
         field_names: [&str; N],
@@ -128,18 +128,21 @@ impl Parameters {
 }
 
 /// Builds the global condition keys that apply to every call.
-pub(super) fn global_condition_keys(parts: &Parts, request_context: &RequestContext) -> Context {
+pub(super) fn global_condition_keys(
+    parts: &Parts,
+    request_context: &RequestContext,
+) -> ConditionContext {
     let now_ms = now_ms();
-    let mut context = Context::default();
-    if let Some(address) = request_context.address {
-        context.add("aws:SourceIp", address.to_canonical().to_string());
+    let mut condition_keys = ConditionContext::default();
+    if let Some(address) = request_context.client_ip {
+        condition_keys.add("aws:SourceIp", address.to_canonical().to_string());
     }
     if let Some(region) = &request_context.region {
-        context.add("aws:RequestedRegion", &**region);
+        condition_keys.add("aws:RequestedRegion", &**region);
     }
-    context.add("aws:SecureTransport", request_context.is_tls.to_string());
-    context.add("aws:CurrentTime", iso_date(now_ms));
-    context.add("aws:EpochTime", (now_ms / 1000).to_string());
+    condition_keys.add("aws:SecureTransport", request_context.is_tls.to_string());
+    condition_keys.add("aws:CurrentTime", iso_date(now_ms));
+    condition_keys.add("aws:EpochTime", (now_ms / 1000).to_string());
     for (condition_key, header) in [
         ("aws:UserAgent", header::USER_AGENT),
         ("aws:Referer", header::REFERER),
@@ -149,10 +152,10 @@ pub(super) fn global_condition_keys(parts: &Parts, request_context: &RequestCont
             .get(header)
             .and_then(|value| value.to_str().ok())
         {
-            context.add(condition_key, value);
+            condition_keys.add(condition_key, value);
         }
     }
-    context
+    condition_keys
 }
 
 #[cfg(test)]
@@ -172,7 +175,7 @@ mod tests {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into_iter()
             .collect();
-        assert_eq!(parameters.list("L"), ["a", "b"]);
+        assert_eq!(parameters.get_list("L"), ["a", "b"]);
         assert_eq!(
             (
                 parameters.get("E"),

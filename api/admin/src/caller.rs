@@ -4,7 +4,8 @@ use crate::call::Call;
 use crate::response::ApiError;
 use std::collections::BTreeMap;
 use tenfour_access::{
-    ApplicablePolicies, Context, Decision, Directory, Identity, Principal, Request, decide,
+    ApplicablePolicies, ConditionContext, Decision, Directory, Identity, Principal, Request,
+    authorize_request,
 };
 use tenfour_ops::requester::Verdict;
 
@@ -17,28 +18,32 @@ pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
 /// Returns the call's global condition keys, plus the principal's tags. If the call was signed with
 /// temporary credentials, the result also includes the condition keys of that session.
-pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal) -> Context {
-    let mut context = call.condition_keys.clone();
-    let session_keys = call.session.iter().flat_map(|session| &session.context);
-    for (key, value) in session_keys.filter(|(key, _)| key != TRANSITIVE_TAG_KEYS) {
-        context.add(key, value.clone());
+pub fn condition_keys(
+    call: &Call,
+    directory: &Directory,
+    principal: &Principal,
+) -> ConditionContext {
+    let mut condition_keys = call.condition_keys.clone();
+    let session_condition_keys = call.session.iter().flat_map(|session| &session.context);
+    for (key, value) in session_condition_keys.filter(|(key, _)| key != TRANSITIVE_TAG_KEYS) {
+        condition_keys.add(key, value.clone());
     }
-    for (name, value) in directory.principal_tags(principal).into_iter().flatten() {
-        let key = format!("aws:PrincipalTag/{name}");
+    for (tag_name, value) in directory.principal_tags(principal).into_iter().flatten() {
+        let key = format!("aws:PrincipalTag/{tag_name}");
         // Session tags override the role's tags.
-        if context.get(&key).is_none() {
-            context.add(&key, value.clone());
+        if condition_keys.get(&key).is_none() {
+            condition_keys.add(&key, value.clone());
         }
     }
-    context
+    condition_keys
 }
 
 /// Adds condition keys for the tags of the user, role, policy or identity provider that the call
 /// acts on.
-pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>) {
-    for (name, value) in tags {
-        context.add(&format!("aws:ResourceTag/{name}"), value.clone());
-        context.add(&format!("iam:ResourceTag/{name}"), value.clone());
+pub fn add_resource_tags(condition_keys: &mut ConditionContext, tags: &BTreeMap<String, String>) {
+    for (tag_name, value) in tags {
+        condition_keys.add(&format!("aws:ResourceTag/{tag_name}"), value.clone());
+        condition_keys.add(&format!("iam:ResourceTag/{tag_name}"), value.clone());
     }
 }
 
@@ -49,28 +54,28 @@ pub fn evaluate_identity_policies(
     identity: &Identity,
     action: &str,
     resource: &str,
-    context: &Context,
+    condition_keys: &ConditionContext,
 ) -> Decision {
     let Identity {
         principal,
-        identity_policies: policies,
-        permissions_boundary: boundary,
+        identity_policies,
+        permissions_boundary,
         session_policies,
         ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
-        identity_policies: policies,
-        permissions_boundary: boundary.as_deref(),
-        session: session_policies,
+        identity_policies,
+        permissions_boundary: permissions_boundary.as_deref(),
+        session_policies,
         ..ApplicablePolicies::default()
     };
-    decide(
+    authorize_request(
         &applicable_policies,
         &Request {
             principal,
             action,
             resource,
-            context,
+            context: condition_keys,
         },
     )
 }
@@ -82,10 +87,10 @@ pub fn authorize_and_record(
     identity: &Identity,
     action: &str,
     resource: &str,
-    context: &Context,
+    condition_keys: &ConditionContext,
 ) -> Result<(), ApiError> {
     let principal_arn = &identity.principal.arn;
-    let decision = evaluate_identity_policies(identity, action, resource, context);
+    let decision = evaluate_identity_policies(identity, action, resource, condition_keys);
     let denial_error = (!decision.is_allowed).then(|| {
         let message = format!(
             "User: {principal_arn} is not authorized to perform: {action} on resource: {resource}: {}",
@@ -96,7 +101,7 @@ pub fn authorize_and_record(
     call.request_context.record_verdict(Verdict {
         principal_arn: principal_arn.clone(),
         action: action.to_owned(),
-        resource: resource.to_owned(),
+        resource_arn: resource.to_owned(),
         decision,
     });
     denial_error.map_or(Ok(()), Err)

@@ -19,11 +19,11 @@ pub const EVENT_STREAM_MEDIA_TYPE: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
 pub trait CommandRegistry: Send + Sync + std::fmt::Debug {
-    /// Validates the arguments of the command `name`, such as `admin/node/drain`, without running
+    /// Validates the arguments of the command `command_name`, such as `admin/node/drain`, without running
     /// it.
     fn prepare(
         &self,
-        name: &str,
+        command_name: &str,
         arguments: &Map<String, Value>,
     ) -> Result<PreparedCommand, InvalidCommand>;
     /// Returns the OpenAPI path items of all commands.

@@ -21,8 +21,8 @@ const BODY_BYTES_MAX: u64 = 1 << 20;
 const PARAMETERS_MAX: usize = 10_000;
 
 /// A call's raw body, which may be a form or JSON, and the call's parsed parameters.
-pub struct Form {
-    pub bytes: Bytes,
+pub struct CallPayload {
+    pub body_bytes: Bytes,
     /// Parameters from the query string and the body.
     pub parameters: Parameters,
     /// Keeps the body's memory reserved until this value is dropped.
@@ -31,21 +31,21 @@ pub struct Form {
 
 /// Reads a form-encoded call. Its parameters come from the query string and, for a POST, from the
 /// body. The signature covers both.
-pub async fn read(
+pub async fn read_form(
     parts: &Parts,
     body: Incoming,
     memory_budget: &MemoryBudget,
-) -> Result<Form, ApiError> {
+) -> Result<CallPayload, ApiError> {
     let (body_bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();
-    let body = if parts.method == Method::GET {
+    let form_body = if parts.method == Method::GET {
         &[][..]
     } else {
         &body_bytes[..]
     };
-    Ok(Form {
-        parameters: parse_parameters(&[query, body])?,
-        bytes: body_bytes,
+    Ok(CallPayload {
+        parameters: parse_parameters(&[query, form_body])?,
+        body_bytes,
         _body_state: body_state,
     })
 }
@@ -55,11 +55,11 @@ pub async fn read_json(
     parts: &Parts,
     body: Incoming,
     memory_budget: &MemoryBudget,
-) -> Result<Form, ApiError> {
+) -> Result<CallPayload, ApiError> {
     let (body_bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
     let parameters = parse_parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
-    Ok(Form {
-        bytes: body_bytes,
+    Ok(CallPayload {
+        body_bytes,
         parameters,
         _body_state: body_state,
     })

@@ -80,7 +80,7 @@ impl ApiHandler {
             change_lock: Mutex::new(()),
             admin: AdminState::new(
                 &http_config.audit,
-                admin_config.history.clone(),
+                admin_config.metrics_history.clone(),
                 admin_config.deployment.clone(),
                 admin_config.commands.clone(),
             ),
@@ -149,10 +149,10 @@ impl ApiHandler {
         let mut service = AwsService::Iam;
         let mut operation_name = String::new();
         let handle_call = async {
-            let payload = form::read(&parts, body, &self.memory_budget).await?;
-            service = call::detect_service(&payload.parameters)?;
+            let form = form::read_form(&parts, body, &self.memory_budget).await?;
+            service = call::detect_service(&form.parameters)?;
             let call = self
-                .authenticate_call(&mut parts, payload, service.name(), request_context)
+                .authenticate_call(&mut parts, form, service.name(), request_context)
                 .await?;
             operation_name.clone_from(&call.operation_name);
             match service {
@@ -173,24 +173,22 @@ impl ApiHandler {
     async fn authenticate_call(
         &self,
         parts: &mut Parts,
-        payload: form::Form,
+        form: form::CallPayload,
         service_name: &'static str,
         request_context: RequestContext,
     ) -> Result<Call, ApiError> {
-        session::attach_session(parts, &*self.backend).map_err(signature::convert_token_error)?;
+        session::attach_session(parts, &*self.backend)
+            .map_err(signature::convert_session_token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
         let signing_credentials = signature::verify_signature(
             parts,
-            &payload.bytes,
+            &form.body_bytes,
             service_name,
             &self.secret_key_provider,
         )
         .await?;
-        let requester = signing_credentials.map(|signing_credentials| {
-            let requester = Requester::new(
-                &signing_credentials.access_key,
-                &signing_credentials.secret_key,
-            );
+        let requester = signing_credentials.map(|credentials| {
+            let requester = Requester::new(&credentials.access_key, &credentials.secret_key);
             requester
                 .with_request_context(Some(&request_context))
                 .with_session(session.as_ref())
@@ -203,15 +201,11 @@ impl ApiHandler {
             }
             None => None,
         };
-        let operation_name = payload
-            .parameters
-            .get("Action")
-            .unwrap_or_default()
-            .to_owned();
+        let operation_name = form.parameters.get("Action").unwrap_or_default().to_owned();
         let condition_keys = call::global_condition_keys(parts, &request_context);
         Ok(Call {
             operation_name,
-            parameters: payload.parameters,
+            parameters: form.parameters,
             requester,
             identity,
             session,

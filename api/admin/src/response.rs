@@ -29,14 +29,14 @@ impl Xml {
     }
 
     /// Appends an element with text content.
-    pub fn text(self, name: &str, text: impl AsRef<str>) -> Self {
+    pub fn text_element(self, name: &str, text: impl AsRef<str>) -> Self {
         self.element(name, Self::text_node(text.as_ref()))
     }
 
     /// Appends an element with text content. Does nothing if the content is `None`.
     pub fn optional_text_element(self, name: &str, text: Option<impl AsRef<str>>) -> Self {
         match text {
-            Some(text) => self.text(name, text),
+            Some(text) => self.text_element(name, text),
             None => self,
         }
     }
@@ -97,7 +97,7 @@ impl ApiError {
     }
 
     /// Returns the error code, HTTP status and message.
-    pub fn parts(&self) -> (&str, u16, &str) {
+    pub fn code_status_and_message(&self) -> (&str, u16, &str) {
         (&self.code, self.status, &self.message)
     }
 
@@ -123,7 +123,7 @@ impl From<Rejection> for ApiError {
 
 impl From<IamError> for ApiError {
     fn from(error: IamError) -> Self {
-        Self::new(error.code(), error.status(), error.to_string())
+        Self::new(error.code(), error.http_status(), error.to_string())
     }
 }
 
@@ -139,7 +139,7 @@ pub(super) fn success_response(
     result: &Xml,
     request_id: &str,
 ) -> HttpResponse {
-    let response_metadata = Xml::default().text("RequestId", request_id);
+    let response_metadata = Xml::default().text_element("RequestId", request_id);
     let content = Xml::default()
         .element(&format!("{operation_name}Result"), result.clone())
         .element("ResponseMetadata", response_metadata);
@@ -164,12 +164,12 @@ pub(super) fn error_response(
         "Sender"
     };
     let error_xml = Xml::default()
-        .text("Type", fault_type)
-        .text("Code", &error.code)
-        .text("Message", &error.message);
+        .text_element("Type", fault_type)
+        .text_element("Code", &error.code)
+        .text_element("Message", &error.message);
     let content = Xml::default()
         .element("Error", error_xml)
-        .text("RequestId", request_id);
+        .text_element("RequestId", request_id);
     xml_response(service, "ErrorResponse", &content, status, request_id)
 }
 
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn text_is_escaped() {
-        let user = Xml::default().text("UserName", "a<b>&\"'\r");
+        let user = Xml::default().text_element("UserName", "a<b>&\"'\r");
         let listing = Xml::default()
             .member_list("Users", [user])
             .text_member_list("Names", ["</member>"]);

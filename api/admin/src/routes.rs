@@ -13,7 +13,7 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::errors::Rejection;
 use tenfour_s3::request::signature::RequestRules;
-use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
+use tenfour_s3::routes::{AdminApiRoutes, ConsoleRoutes, RouteProvider};
 
 /// Configures the routes that a listener serves in addition to S3.
 #[derive(Debug, Clone, Default)]
@@ -27,7 +27,7 @@ pub struct AdminConfig {
     pub deployment: Deployment,
     /// The metrics history for the console's charts. It stays empty unless a task runs
     /// [`MetricsHistory::run_sampler`].
-    pub history: MetricsHistory,
+    pub metrics_history: MetricsHistory,
     /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,
     /// The operator commands that the admin API can run. `None` by default.
@@ -44,11 +44,11 @@ impl AdminConfig {
 }
 
 impl RouteProvider for AdminConfig {
-    fn api_routes(
+    fn admin_api_routes(
         &self,
         key_usage_recorder: KeyUsageRecorder,
         http_config: &HttpConfig,
-    ) -> Box<dyn ApiRoutes> {
+    ) -> Box<dyn AdminApiRoutes> {
         Box::new(ApiHandler::new(
             key_usage_recorder,
             http_config,
@@ -67,7 +67,7 @@ impl RouteProvider for AdminConfig {
 }
 
 #[async_trait::async_trait]
-impl ApiRoutes for ApiHandler {
+impl AdminApiRoutes for ApiHandler {
     fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool {
         Self::is_api_call(parts, rules)
     }

@@ -62,7 +62,7 @@ pub async fn verify_signature(
     let Some(params) = parse_signature(&parts.headers, &query)? else {
         return Ok(None);
     };
-    check_scope(&params, service_name)?;
+    check_credential_scope(&params, service_name)?;
     check_signature_age(&params, OffsetDateTime::now_utc())?;
     let secret_key = secret_key_provider
         .get_secret_key(&params.access_key)
@@ -98,7 +98,7 @@ pub fn unknown_key_error() -> ApiError {
 }
 
 /// Converts S3's session token errors to their IAM and STS equivalents.
-pub fn convert_token_error(error: Rejection) -> ApiError {
+pub fn convert_session_token_error(error: Rejection) -> ApiError {
     match error.code() {
         "InvalidToken" | "InvalidAccessKeyId" => unknown_key_error(),
         "ExpiredToken" => ApiError::new(
@@ -255,7 +255,7 @@ impl SignatureParams {
     }
 }
 
-fn check_scope(params: &SignatureParams, service_name: &str) -> Result<(), ApiError> {
+fn check_credential_scope(params: &SignatureParams, service_name: &str) -> Result<(), ApiError> {
     let mut scope_parts = params.credential_scope.split('/');
     let (date, scoped_service) = (
         scope_parts.next().unwrap_or_default(),
@@ -334,12 +334,12 @@ fn build_string_to_sign(
         return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
     let header_names = params.signed_headers.iter().map(String::as_str);
-    let values = header_names
+    let header_values = header_names
         .clone()
-        .map(|name| canonical_header(&parts.headers, name));
-    let values = values.collect::<Result<Vec<_>, _>>()?;
+        .map(|name| canonical_header_value(&parts.headers, name));
+    let header_values = header_values.collect::<Result<Vec<_>, _>>()?;
     let headers: Vec<_> = header_names
-        .zip(values.iter().map(String::as_str))
+        .zip(header_values.iter().map(String::as_str))
         .collect();
     let request = CanonicalRequest {
         method: parts.method.as_str(),
@@ -351,7 +351,7 @@ fn build_string_to_sign(
     Ok(request.string_to_sign(&params.timestamp, &params.credential_scope))
 }
 
-fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
+fn canonical_header_value(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
     let values: Option<Vec<String>> = headers
         .get_all(name)
         .iter()
@@ -365,8 +365,11 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
             )
         })
         .collect();
-    let values = values
-        .ok_or_else(|| incomplete_signature_error(format!("The value of the signed header {name} is not valid UTF-8.")))?;
+    let values = values.ok_or_else(|| {
+        incomplete_signature_error(format!(
+            "The value of the signed header {name} is not valid UTF-8."
+        ))
+    })?;
     Ok(values.join(","))
 }
 
@@ -384,12 +387,13 @@ mod tests {
 
     const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
     const CREDENTIAL_SCOPE: &str = "20150830/us-east-1/iam/aws4_request";
-    const SIGNATURE: &str = "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
+    const EXAMPLE_SIGNATURE: &str =
+        "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
 
     /// The example request from the AWS documentation.
     fn example_request(signed_headers: &str) -> Parts {
         let authorization = format!(
-            "{ALGORITHM} Credential=AKIDEXAMPLE/{CREDENTIAL_SCOPE}, SignedHeaders={signed_headers}, Signature={SIGNATURE}"
+            "{ALGORITHM} Credential=AKIDEXAMPLE/{CREDENTIAL_SCOPE}, SignedHeaders={signed_headers}, Signature={EXAMPLE_SIGNATURE}"
         );
         let request = Request::get("/?Action=ListUsers&Version=2010-05-08")
             .header("host", "iam.amazonaws.com")
@@ -450,21 +454,24 @@ mod tests {
         let parts = example_request("host");
         let query = Query::parse(None).unwrap();
         let mut params = parse_signature(&parts.headers, &query).unwrap().unwrap();
-        assert!(check_scope(&params, "iam").is_ok() && check_scope(&params, "sts").is_err());
+        assert!(
+            check_credential_scope(&params, "iam").is_ok()
+                && check_credential_scope(&params, "sts").is_err()
+        );
         let signed_at = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
-        let is_valid_after = |params: &SignatureParams, minutes| {
+        let is_valid_after_minutes = |params: &SignatureParams, minutes| {
             check_signature_age(params, signed_at + Duration::minutes(minutes)).is_ok()
         };
         assert_eq!(
-            [-16, -14, 0, 14, 16].map(|minutes| is_valid_after(&params, minutes)),
+            [-16, -14, 0, 14, 16].map(|minutes| is_valid_after_minutes(&params, minutes)),
             [false, true, true, true, false]
         );
         params.expires_in = Some(Duration::minutes(1));
         assert_eq!(
-            [-14, 0, 2].map(|minutes| is_valid_after(&params, minutes)),
+            [-14, 0, 2].map(|minutes| is_valid_after_minutes(&params, minutes)),
             [true, true, false]
         );
         params.timestamp = "20150831T123600Z".into();
-        assert!(check_scope(&params, "iam").is_err());
+        assert!(check_credential_scope(&params, "iam").is_err());
     }
 }

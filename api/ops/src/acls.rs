@@ -1,6 +1,6 @@
 //! Validates the ACL in a request, and resolves it to the ACL to store for a bucket or object.
 
-use crate::buckets::bucket_owner;
+use crate::buckets::owner_for_new_bucket;
 use crate::rejection::Rejection;
 use crate::requester::{
     AccessRequest, PUBLIC_ACCESS_DOCUMENT, PublicAccessBlock, Requester, iam_directory,
@@ -10,7 +10,7 @@ use crate::transfer::Authorize as _;
 use crate::{Backend, attributes};
 use std::sync::Arc;
 use tenfour_access::Acl;
-use tenfour_access::acl_request::{AclControls, AclError, Ownership, RequestedAcl};
+use tenfour_access::acl_request::{AclError, BucketAclSettings, Ownership, RequestedAcl};
 use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, Config};
@@ -23,9 +23,9 @@ impl From<AclError> for Rejection {
 }
 
 /// Returns the bucket settings that restrict ACLs: object ownership and the public access block.
-pub fn acl_controls(settings: &BucketSettings) -> AclControls {
+pub fn acl_controls(settings: &BucketSettings) -> BucketAclSettings {
     let public_access = PublicAccessBlock::from_settings(settings);
-    AclControls {
+    BucketAclSettings {
         ownership: ownership(settings),
         blocks_public_acls: public_access.block_public_acls,
         ignores_public_acls: public_access.ignore_public_acls,
@@ -38,7 +38,7 @@ fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), A
     let is_valid_grantee = |grantee_id: &str| {
         let identity = iam_directory(config).identity_for_key(grantee_id);
         config.users.contains_key(grantee_id)
-            && identity.is_none_or(|identity| identity.owner.as_deref() == Some(grantee_id))
+            && identity.is_none_or(|identity| identity.canonical_id.as_deref() == Some(grantee_id))
     };
     if requested_acl.grantee_user_ids().all(is_valid_grantee) {
         Ok(())
@@ -77,7 +77,7 @@ pub async fn apply_new_object_acl(
         &bucket.owner,
     )?;
     if are_enabled(&settings) {
-        attributes::set_acl_header(headers, acl.owner.clone(), acl.to_text());
+        attributes::set_acl_header(headers, acl.owner_id.clone(), acl.encode_grants());
     }
     Ok(())
 }
@@ -113,7 +113,7 @@ pub async fn resolve_object_acl(
     let config = backend.refresh_config().await?;
     let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    let object_owner = object_acl(&bucket, &settings, attributes).owner;
+    let object_owner = object_acl(&bucket, &settings, attributes).owner_id;
     Ok(acl_controls(&settings).resolve_object_acl(requested_acl, &object_owner, &bucket.owner)?)
 }
 
@@ -130,13 +130,16 @@ pub async fn authorize_and_init_bucket(
     let bucket_arn = format!("arn:aws:s3:::{bucket_name}");
     // Authorize `s3:CreateBucket` first, because the audit log records a request under the first
     // action that was checked for it.
-    requester.authorize(&config, "s3:CreateBucket", &bucket_arn)?;
-    let extra_actions = [
+    requester.authorize_account_action(&config, "s3:CreateBucket", &bucket_arn)?;
+    let conditional_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),
         (!requested_acl.yields_default_acl(true), "s3:PutBucketAcl"),
     ];
-    for (_, action) in extra_actions.iter().filter(|(is_required, _)| *is_required) {
-        requester.authorize(&config, action, &bucket_arn)?;
+    for (_, action) in conditional_actions
+        .iter()
+        .filter(|(is_required, _)| *is_required)
+    {
+        requester.authorize_account_action(&config, action, &bucket_arn)?;
     }
     let defaults = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
     let ownership = ownership.unwrap_or(defaults.object_ownership);
@@ -151,15 +154,17 @@ pub async fn authorize_and_init_bucket(
             .insert(PUBLIC_ACCESS_DOCUMENT.to_owned(), String::new());
     }
     check_grantees(requested_acl, &config)?;
-    let owner_access_key = bucket_owner(&config, &*requester.identity(&config)?)?.access_key;
+    let owner_access_key =
+        owner_for_new_bucket(&config, &*requester.identity(&config)?)?.access_key;
     let acl = acl_controls(settings)
         .resolve_bucket_acl(requested_acl, &owner_access_key)
         .map_err(|error| match error {
-            AclError::NotSupported => AclError::BucketOwnerEnforced,
+            AclError::AclsDisabled => AclError::BucketOwnerEnforced,
             error => error,
         })?;
-    settings
-        .documents
-        .extend(acl.to_text().map(|text| (ACL_DOCUMENT.to_owned(), text)));
+    settings.documents.extend(
+        acl.encode_grants()
+            .map(|text| (ACL_DOCUMENT.to_owned(), text)),
+    );
     Ok(())
 }

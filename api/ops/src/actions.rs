@@ -20,19 +20,19 @@ pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
 /// Returns the actions that an operation requires, or `None` if this module does not list the
 /// operation.
-pub fn for_operation(operation: &str, has_version_id: bool) -> Option<RequiredActions> {
+pub fn for_operation(operation_name: &str, has_version_id: bool) -> Option<RequiredActions> {
     let version_actions = if has_version_id {
-        for_operation_with_version_id(operation)
+        for_operation_with_version_id(operation_name)
     } else {
         None
     };
     version_actions
-        .or_else(|| for_object_operation(operation))
-        .or_else(|| for_bucket_operation(operation))
+        .or_else(|| for_object_operation(operation_name))
+        .or_else(|| for_bucket_operation(operation_name))
 }
 
-fn for_operation_with_version_id(operation: &str) -> Option<RequiredActions> {
-    Some(match operation {
+fn for_operation_with_version_id(operation_name: &str) -> Option<RequiredActions> {
+    Some(match operation_name {
         "GetObject" | "HeadObject" => &["s3:GetObjectVersion"],
         "GetObjectAttributes" => &["s3:GetObjectVersion", "s3:GetObjectVersionAttributes"],
         "GetObjectAcl" => &["s3:GetObjectVersionAcl"],
@@ -45,8 +45,8 @@ fn for_operation_with_version_id(operation: &str) -> Option<RequiredActions> {
     })
 }
 
-fn for_object_operation(operation: &str) -> Option<RequiredActions> {
-    Some(match operation {
+fn for_object_operation(operation_name: &str) -> Option<RequiredActions> {
+    Some(match operation_name {
         "GetObject" | "HeadObject" => &["s3:GetObject"],
         "GetObjectAttributes" => &["s3:GetObject", "s3:GetObjectAttributes"],
         "GetObjectAcl" => &["s3:GetObjectAcl"],
@@ -72,8 +72,8 @@ fn for_object_operation(operation: &str) -> Option<RequiredActions> {
     })
 }
 
-fn for_bucket_operation(operation: &str) -> Option<RequiredActions> {
-    Some(match operation {
+fn for_bucket_operation(operation_name: &str) -> Option<RequiredActions> {
+    Some(match operation_name {
         "CreateBucket" => &["s3:CreateBucket"],
         "DeleteBucket" => &["s3:DeleteBucket"],
         "HeadBucket" | "ListObjects" | "ListObjectsV2" => &[LIST_BUCKET],
@@ -109,14 +109,14 @@ fn for_bucket_operation(operation: &str) -> Option<RequiredActions> {
         "GetBucketWebsite" => &["s3:GetBucketWebsite"],
         "PutBucketWebsite" => &["s3:PutBucketWebsite"],
         "DeleteBucketWebsite" => &["s3:DeleteBucketWebsite"],
-        _ => return for_configuration_operation(operation),
+        _ => return for_configuration_operation(operation_name),
     })
 }
 
 /// Returns the actions for operations on bucket configurations, such as lifecycle and encryption.
 /// These action names omit the word "Bucket".
-fn for_configuration_operation(operation: &str) -> Option<RequiredActions> {
-    Some(match operation {
+fn for_configuration_operation(operation_name: &str) -> Option<RequiredActions> {
+    Some(match operation_name {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
         "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => {
             &["s3:PutLifecycleConfiguration"]
@@ -159,9 +159,9 @@ fn for_configuration_operation(operation: &str) -> Option<RequiredActions> {
 
 /// Whether authorization must wait until the request body or the copy source has been read, because
 /// policy conditions may depend on that data.
-pub fn is_authorized_after_body(operation: &str) -> bool {
+pub fn is_authorized_after_body(operation_name: &str) -> bool {
     matches!(
-        operation,
+        operation_name,
         "PostObject"
             | "CopyObject"
             | "DeleteObjects"
@@ -217,9 +217,9 @@ pub fn may_depend_on_existing_object(action: &str) -> bool {
 }
 
 /// Whether the operation acts on an existing multipart upload.
-pub fn acts_on_existing_upload(operation: &str) -> bool {
+pub fn acts_on_existing_upload(operation_name: &str) -> bool {
     matches!(
-        operation,
+        operation_name,
         "UploadPart"
             | "UploadPartCopy"
             | "CompleteMultipartUpload"

@@ -107,7 +107,9 @@ async fn commit_attribute_change(
     match result
         .map_err(|error| reading::hide_absence_if_required(backend, access_request, key, error))?
     {
-        IndexSuccess::Version(id) => Ok(Some(id).filter(|_| is_bucket_versioned.into_inner())),
+        IndexSuccess::Version(version_id) => {
+            Ok(Some(version_id).filter(|_| is_bucket_versioned.into_inner()))
+        }
         _ => Err(OpError::unexpected_response("ChangeAttributes")),
     }
 }

@@ -59,7 +59,7 @@ const STORAGE_CLASSES: [&str; 7] = [
 pub const OBJECT_TAGS_MAX: usize = 10;
 /// Maximum number of tags per bucket (the S3 limit).
 pub const BUCKET_TAGS_MAX: usize = 50;
-const TAG_NAME_CHARS_MAX: usize = 128;
+const TAG_KEY_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
 
 /// Whether clients use this header to set an attribute. `name` must be in lower case.
@@ -74,7 +74,7 @@ pub fn is_attribute_header(name: &str) -> bool {
 /// without them.
 pub fn split_attributes(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = parse_attributes(&headers).unwrap_or_else(|_| Attributes {
-        encryption: encryption(&headers).map(Box::new),
+        encryption: parse_encryption_header(&headers).map(Box::new),
         ..Attributes::default()
     });
     let is_stored_header = |name: &str| {
@@ -115,7 +115,7 @@ pub fn set_encryption_header(headers: &mut Headers, encryption: &Encryption) {
 }
 
 /// Returns the parameters that `set_encryption_header` recorded.
-pub fn encryption(headers: &Headers) -> Option<Encryption> {
+pub fn parse_encryption_header(headers: &Headers) -> Option<Encryption> {
     let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
         serde_json::from_str(headers.get(ENCRYPTION_HEADER)?).ok()?;
     Some(Encryption {
@@ -287,7 +287,7 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
         legal_hold: legal_hold.unwrap_or(false),
         storage_class,
         hold_was_set: legal_hold.is_some(),
-        encryption: encryption(headers).map(Box::new),
+        encryption: parse_encryption_header(headers).map(Box::new),
         ..Attributes::default()
     };
     attributes.set_access(owner, grants);
@@ -308,8 +308,8 @@ pub fn retention_mode_name(mode: RetentionMode) -> &'static str {
     }
 }
 
-pub fn parse_retention_mode(name: &str) -> Result<RetentionMode, Rejection> {
-    match name {
+pub fn parse_retention_mode(mode_name: &str) -> Result<RetentionMode, Rejection> {
+    match mode_name {
         "GOVERNANCE" => Ok(RetentionMode::Governance),
         "COMPLIANCE" => Ok(RetentionMode::Compliance),
         _ => Err(Rejection::new(
@@ -363,21 +363,21 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
 }
 
 /// Validates tags against S3's rules.
-pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Rejection> {
-    if tags.len() > max_tags {
-        let message_subject = if max_tags == OBJECT_TAGS_MAX {
+pub fn check_tags(tags: &[(String, String)], max_tag_count: usize) -> Result<(), Rejection> {
+    if tags.len() > max_tag_count {
+        let message_subject = if max_tag_count == OBJECT_TAGS_MAX {
             "Object tags"
         } else {
             "Bucket tag count"
         };
-        let message = format!("{message_subject} cannot be greater than {max_tags}");
+        let message = format!("{message_subject} cannot be greater than {max_tag_count}");
         return Err(Rejection::new("InvalidTag", message).with_status(400));
     }
-    for (index, (name, value)) in tags.iter().enumerate() {
+    for (index, (tag_key, value)) in tags.iter().enumerate() {
         let is_allowed_char = |ch: char| ch.is_alphanumeric() || " +-=._:/@".contains(ch);
-        if name.is_empty()
-            || name.chars().count() > TAG_NAME_CHARS_MAX
-            || !name.chars().all(is_allowed_char)
+        if tag_key.is_empty()
+            || tag_key.chars().count() > TAG_KEY_CHARS_MAX
+            || !tag_key.chars().all(is_allowed_char)
         {
             return Err(invalid_tag_error("The TagKey you have provided is invalid"));
         }
@@ -386,7 +386,7 @@ pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Reje
                 "The TagValue you have provided is invalid",
             ));
         }
-        if name.starts_with("aws:") {
+        if tag_key.starts_with("aws:") {
             return Err(invalid_tag_error(
                 "System tags cannot be added/updated by requester",
             ));
@@ -402,10 +402,10 @@ pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Reje
 
 /// Whether an earlier tag has the same key as the tag at `index`.
 fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
-    let name = tags.get(index).map(|(name, _)| name);
+    let tag_key = tags.get(index).map(|(name, _)| name);
     tags.iter()
         .take(index)
-        .any(|(earlier_name, _)| Some(earlier_name) == name)
+        .any(|(earlier_key, _)| Some(earlier_key) == tag_key)
 }
 
 fn invalid_tag_error(message: &'static str) -> Rejection {

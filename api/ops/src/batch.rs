@@ -65,23 +65,26 @@ pub async fn open_many(
     let valid_reads = || requested_reads.iter().flatten();
     let keys_and_ranges: Vec<_> = valid_reads().map(|read| (&read.key, read.range)).collect();
     let first_read = valid_reads().next();
-    let lookup = match first_read {
+    let batch_lookup_result = match first_read {
         Some(read) => {
             let authorizer = LookupAuthorizer(&read.access_request);
             backend.look_up_many(&authorizer, &keys_and_ranges).await
         }
         None => Ok(BatchLookup::skipped(backend.config(), 0)),
     };
-    let BatchLookup { config, objects } = lookup.unwrap_or_else(|error| BatchLookup {
+    let BatchLookup {
+        config,
+        open_results,
+    } = batch_lookup_result.unwrap_or_else(|error| BatchLookup {
         config: backend.config(),
-        objects: keys_and_ranges
+        open_results: keys_and_ranges
             .iter()
             .map(|_| Some(Err(error.clone())))
             .collect(),
     });
-    let mut lookup_results = objects.into_iter();
+    let mut lookup_results = open_results.into_iter();
     let (mut results, mut deferred_opens) = (Vec::with_capacity(requested_reads.len()), Vec::new());
-    for (position, requested_read) in requested_reads.iter().enumerate() {
+    for (read_index, requested_read) in requested_reads.iter().enumerate() {
         let read = match requested_read {
             Ok(read) => read,
             Err(error) => {
@@ -109,13 +112,13 @@ pub async fn open_many(
         results.push(None);
         deferred_opens.push(Box::pin(async move {
             let result = open_and_unlock(backend, read, object, customer_key).await;
-            (position, result.map_err(Rejection::from))
+            (read_index, result.map_err(Rejection::from))
         }));
     }
     let mut deferred_opens =
         futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
-    while let Some((position, result)) = deferred_opens.next().await {
-        results[position] = Some(result);
+    while let Some((read_index, result)) = deferred_opens.next().await {
+        results[read_index] = Some(result);
     }
     results.into_iter().flatten().collect()
 }
@@ -134,14 +137,16 @@ fn authorize_lookup_result(
         Err(ReadError::NoSuchKey | ReadError::DeleteMarker { .. }) => None,
         // These errors reveal nothing about the object, so they can be returned without
         // authorization.
-        Err(ReadError::Access(_) | ReadError::Metadata(_)) => return Some(lookup_result),
+        Err(ReadError::Access(_) | ReadError::MetadataUnavailable(_)) => {
+            return Some(lookup_result);
+        }
         // Other errors, such as an invalid range, may reveal the object's size, so they need
         // authorization. Policies may depend on the object's attributes, which these errors do not
         // carry. The key must therefore be looked up separately.
         Err(_) => return None,
     };
-    let authorization = read.authorize(config, attributes);
-    Some(match (authorization, lookup_result) {
+    let authorization_result = read.authorize(config, attributes);
+    Some(match (authorization_result, lookup_result) {
         (Err(error), _) => Err(error),
         (_, Err(error)) if must_hide_absence(backend, &read.access_request, &read.key, &error) => {
             Err(AccessError::Denied.into())
@@ -169,7 +174,7 @@ async fn open_and_unlock(
         access_request,
         &mut object,
         customer_key,
-        ReadScope::Bytes,
+        ReadScope::Data,
     )
     .await?;
     Ok(object)
@@ -195,7 +200,7 @@ pub async fn prefetch_next_window(
     let mut window: Vec<OpenResult> = remaining_objects.take(object_count).collect();
     let bodies = window.iter_mut().flatten().map(|object| &mut object.body);
     let bodies: Vec<_> = bodies.collect();
-    let prefetch_results = backend.prefetch(bodies).await;
+    let prefetch_results = backend.prefetch_bodies(bodies).await;
     let open_results = window.iter_mut().filter(|result| result.is_ok());
     for (result, prefetch_result) in open_results.zip(prefetch_results) {
         if let Err(error) = prefetch_result {

@@ -21,9 +21,12 @@ const CONCURRENT_ABORTS_MAX: usize = 64;
 
 /// Returns the user who would own a bucket that `identity` creates. Roles and IAM users cannot own
 /// buckets, so for them this is root.
-pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
+pub(super) fn owner_for_new_bucket(
+    config: &Config,
+    identity: &Identity,
+) -> Result<User, AccessError> {
     let owner_user = identity
-        .owner
+        .canonical_id
         .as_ref()
         .and_then(|owner| config.users.get(owner));
     owner_user
@@ -41,12 +44,12 @@ pub async fn list(
     if requester.is_anonymous() {
         // Anonymous users can never list buckets, so reject the request without refreshing the
         // configuration.
-        requester.authorize(&backend.config(), "s3:ListAllMyBuckets", "*")?;
+        requester.authorize_account_action(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
-    let owner = bucket_owner(
+    let owner = owner_for_new_bucket(
         &config,
-        &*requester.authorize(&config, "s3:ListAllMyBuckets", "*")?,
+        &*requester.authorize_account_action(&config, "s3:ListAllMyBuckets", "*")?,
     )?;
     let buckets = if owner.root {
         config.buckets.values().collect()
@@ -66,7 +69,7 @@ pub async fn create(
 ) -> Result<Bucket, OpError> {
     let config = backend.refresh_config().await?;
     let bucket_arn = format!("arn:aws:s3:::{name}");
-    let identity = requester.authorize(&config, "s3:CreateBucket", &bucket_arn)?;
+    let identity = requester.authorize_account_action(&config, "s3:CreateBucket", &bucket_arn)?;
     let object_lock_actions = [
         "s3:PutBucketVersioning",
         "s3:PutBucketObjectLockConfiguration",
@@ -75,22 +78,22 @@ pub async fn create(
         .iter()
         .filter(|_| settings.object_lock.is_some())
     {
-        requester.authorize(&config, action, &bucket_arn)?;
+        requester.authorize_account_action(&config, action, &bucket_arn)?;
     }
-    let owner = bucket_owner(&config, &identity)?.access_key;
+    let owner_access_key = owner_for_new_bucket(&config, &identity)?.access_key;
     let created_ms = now_ms();
     // Prefer `CreateBucket` for default settings. Unlike `CreateBucketWithSettings`, it is
     // supported at every cluster feature level.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
             name,
-            owner,
+            owner: owner_access_key,
             created_ms,
         }
     } else {
         ClusterCommand::CreateBucketWithSettings {
             name,
-            owner,
+            owner: owner_access_key,
             created_ms,
             settings,
         }
@@ -126,12 +129,9 @@ pub async fn change_settings(
     access_request: &AccessRequest,
     change: BucketChange,
 ) -> Result<(), OpError> {
-    let bucket_id = find(backend, access_request).await?.id;
+    let bucket = find(backend, access_request).await?.id;
     backend
-        .commit_cluster_command(ClusterCommand::ChangeBucket {
-            bucket: bucket_id,
-            change,
-        })
+        .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
         .await
         .map(drop)
 }
@@ -144,17 +144,18 @@ pub async fn change_settings(
 /// 3. Deletes the bucket if there are none, and reopens it otherwise.
 ///
 /// If this gateway crashes after step 1, the bucket stays closed until the next DeleteBucket.
-pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Result<(), OpError> {
+pub async fn delete_bucket(
+    backend: &dyn Backend,
+    access_request: &AccessRequest,
+) -> Result<(), OpError> {
     let Bucket {
-        id: bucket_id,
-        state,
-        ..
+        id: bucket, state, ..
     } = find(backend, access_request).await?;
     // Treat a bucket that is being imported from another store as not empty, because some of its
     // objects may not have been copied yet.
     if backend
         .config()
-        .bucket_settings(bucket_id)
+        .bucket_settings(bucket)
         .documents
         .contains_key(IMPORT_DOCUMENT)
     {
@@ -163,30 +164,29 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
     // If the bucket has multipart uploads but no objects, abort the uploads. Skip this step if an
     // earlier DeleteBucket left the bucket closed, because a closed bucket rejects aborts.
     if state == BucketState::Open
-        && !has_no_objects_or_uploads(backend, access_request, bucket_id).await?
+        && !has_no_objects_or_uploads(backend, access_request, bucket).await?
     {
         ensure_no_objects(backend, access_request).await?;
         abort_uploads(backend, access_request).await?;
     }
     let ClusterSuccess::Closing {
-        deletion_attempt: round,
-        ..
+        deletion_attempt, ..
     } = backend
-        .commit_cluster_command(ClusterCommand::CloseBucket { bucket: bucket_id })
+        .commit_cluster_command(ClusterCommand::CloseBucket { bucket })
         .await?
     else {
         return Err(OpError::unexpected_response("CloseBucket"));
     };
-    let emptiness_check = has_no_objects_or_uploads(backend, access_request, bucket_id).await;
-    let is_empty = matches!(emptiness_check, Ok(true));
+    let is_empty_result = has_no_objects_or_uploads(backend, access_request, bucket).await;
+    let is_empty = matches!(is_empty_result, Ok(true));
     backend
         .commit_cluster_command(ClusterCommand::FinishCloseBucket {
-            bucket: bucket_id,
-            deletion_attempt: round,
+            bucket,
+            deletion_attempt,
             is_empty,
         })
         .await?;
-    if emptiness_check? {
+    if is_empty_result? {
         Ok(())
     } else {
         Err(OpError::BucketNotEmpty)
@@ -238,12 +238,12 @@ async fn abort_uploads(
         let listing = upload_listing::list(backend, access_request, &list_request).await?;
         for batch in listing.uploads.chunks(CONCURRENT_ABORTS_MAX) {
             ensure_no_objects(backend, access_request).await?;
-            let aborts = batch.iter().map(async |upload| {
+            let abort_futures = batch.iter().map(async |upload| {
                 let key = ObjectKey::new(&upload.key)
-                    .map_err(|error| OpError::Invalid(error.to_string()))?;
+                    .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
                 upload::abort(backend, access_request, &key, upload.upload).await
             });
-            for result in join_all(aborts).await {
+            for result in join_all(abort_futures).await {
                 match result {
                     Ok(()) | Err(OpError::NoSuchUpload) => {}
                     Err(error) => return Err(error),
@@ -260,12 +260,12 @@ async fn abort_uploads(
 async fn has_no_objects_or_uploads(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    bucket_id: BucketId,
+    bucket: BucketId,
 ) -> Result<bool, OpError> {
     loop {
         let group_ids = backend.index_groups();
         for group_id in &group_ids {
-            let build_query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket: bucket_id };
+            let build_query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket };
             match backend
                 .query(access_request, GroupSelector::Id(*group_id), &build_query)
                 .await?

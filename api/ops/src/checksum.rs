@@ -11,7 +11,7 @@ use tenfour_erasure::Md5;
 use tenfour_types::{Checksum, ChecksumKind, ETag};
 
 /// All kinds, in the order in which responses list them.
-pub const KINDS: [ChecksumKind; 5] = [
+pub const ALL_KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Crc32,
     ChecksumKind::Crc32c,
     ChecksumKind::Crc64Nvme,
@@ -43,7 +43,7 @@ pub const fn header(kind: ChecksumKind) -> &'static str {
 
 /// Parses a kind's name, ignoring case (`CRC32C`, `crc32c`).
 pub fn parse_kind(text: &str) -> Option<ChecksumKind> {
-    KINDS
+    ALL_KINDS
         .into_iter()
         .find(|&kind| name(kind).eq_ignore_ascii_case(text))
 }
@@ -188,7 +188,7 @@ pub fn multipart_etag(part_etags: impl IntoIterator<Item = ETag>) -> ETag {
 /// If `is_full_object` is set, the result is the checksum of the object's whole data. Only CRCs can
 /// be combined in this way. Otherwise, the result is a composite checksum, which is computed over
 /// the concatenated part checksums.
-pub fn from_parts(
+pub fn combine_part_checksums(
     kind: ChecksumKind,
     is_full_object: bool,
     part_sizes_and_checksums: &[(u64, Option<&Checksum>)],
@@ -271,7 +271,7 @@ mod tests {
             hex::encode(compute_checksum(ChecksumKind::Sha256, bytes).value),
             "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"
         );
-        for kind in KINDS {
+        for kind in ALL_KINDS {
             assert_eq!(compute_checksum(kind, bytes).value.len(), kind.bytes());
             assert_eq!(super::parse_kind(&name(kind).to_uppercase()), Some(kind));
         }
@@ -292,20 +292,20 @@ mod tests {
         #[test]
         fn part_crcs_combine_into_full_object_crc(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..200), 1..6)) {
             let object_data: Vec<u8> = parts.concat();
-            for kind in KINDS.into_iter().filter(|&kind| is_combinable(kind)) {
+            for kind in ALL_KINDS.into_iter().filter(|&kind| is_combinable(kind)) {
                 let part_checksums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
                 let sizes_and_checksums: Vec<_> = parts.iter().zip(&part_checksums).map(|(part, part_checksum)| (part.len() as u64, Some(part_checksum))).collect();
-                prop_assert_eq!(from_parts(kind, true, &sizes_and_checksums), Some(compute_checksum(kind, &object_data)));
+                prop_assert_eq!(combine_part_checksums(kind, true, &sizes_and_checksums), Some(compute_checksum(kind, &object_data)));
             }
         }
 
         #[test]
         fn composite_checksum_is_checksum_of_part_checksums(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 1..6)) {
-            for kind in KINDS {
+            for kind in ALL_KINDS {
                 let part_checksums: Vec<Checksum> = parts.iter().map(|part| compute_checksum(kind, part)).collect();
                 let sizes_and_checksums: Vec<_> = parts.iter().zip(&part_checksums).map(|(part, part_checksum)| (part.len() as u64, Some(part_checksum))).collect();
                 let concatenated_checksums: Vec<u8> = part_checksums.iter().flat_map(|part_checksum| part_checksum.value.clone()).collect();
-                let composite = from_parts(kind, false, &sizes_and_checksums).unwrap();
+                let composite = combine_part_checksums(kind, false, &sizes_and_checksums).unwrap();
                 prop_assert_eq!(&composite.value, &compute_checksum(kind, &concatenated_checksums).value);
                 prop_assert_eq!(composite.parts, Some(parts.len() as u32));
             }
@@ -317,7 +317,7 @@ mod tests {
         let checksum = compute_checksum(ChecksumKind::Crc32, b"a");
         for is_full_object in [true, false] {
             assert_eq!(
-                from_parts(
+                combine_part_checksums(
                     ChecksumKind::Crc32,
                     is_full_object,
                     &[(1, Some(&checksum)), (1, None)]
@@ -326,7 +326,7 @@ mod tests {
             );
         }
         assert_eq!(
-            from_parts(
+            combine_part_checksums(
                 ChecksumKind::Sha1,
                 true,
                 &[(1, Some(&compute_checksum(ChecksumKind::Sha1, b"a")))]

@@ -84,10 +84,9 @@ pub fn from_headers<T: AsRef<str>>(
     }
     let tagging_header = header_value(TAGGING_HEADER).unwrap_or_default();
     // Stop after `OBJECT_TAGS_MAX + 1` tags, to bound the work that a client can cause.
-    let tagging_header =
-        form_urlencoded::parse(tagging_header.as_bytes()).take(OBJECT_TAGS_MAX + 1);
+    let parsed_tags = form_urlencoded::parse(tagging_header.as_bytes()).take(OBJECT_TAGS_MAX + 1);
     condition_keys.extend(from_object_tags(
-        tagging_header.map(|(name, value)| (name.into_owned(), value.into_owned())),
+        parsed_tags.map(|(name, value)| (name.into_owned(), value.into_owned())),
     ));
     condition_keys
 }
@@ -105,10 +104,10 @@ fn canonical_copy_source(header_value: &str) -> String {
 
 /// Returns the condition keys for the object tags in a request.
 pub fn from_object_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
-    let to_key_values = |(name, value): (String, String)| {
+    let to_key_values = |(tag_key, value): (String, String)| {
         [
-            (format!("s3:RequestObjectTag/{name}"), value),
-            ("s3:RequestObjectTagKeys".to_owned(), name),
+            (format!("s3:RequestObjectTag/{tag_key}"), value),
+            ("s3:RequestObjectTagKeys".to_owned(), tag_key),
         ]
     };
     tags.flat_map(to_key_values).collect()
@@ -116,10 +115,10 @@ pub fn from_object_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<Con
 
 /// Returns the condition keys for the bucket tags in a request.
 pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
-    let to_key_values = |(name, value): (String, String)| {
+    let to_key_values = |(tag_key, value): (String, String)| {
         [
-            (format!("aws:RequestTag/{name}"), value),
-            ("aws:TagKeys".to_owned(), name),
+            (format!("aws:RequestTag/{tag_key}"), value),
+            ("aws:TagKeys".to_owned(), tag_key),
         ]
     };
     tags.flat_map(to_key_values).collect()
@@ -153,8 +152,8 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionKeyValue> 
 /// Returns the `s3:ObjectCreationOperation` condition key. Its value is `true` for operations that
 /// create an object, and `false` for the multipart operations that cannot carry a precondition. A
 /// policy that requires conditional writes can use the key to exempt the latter.
-pub fn from_operation(operation: &str) -> Vec<ConditionKeyValue> {
-    let creates_object = match operation {
+pub fn from_operation(operation_name: &str) -> Vec<ConditionKeyValue> {
+    let creates_object = match operation_name {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,
         "CreateMultipartUpload" | "UploadPart" | "UploadPartCopy" => false,
         _ => return Vec::new(),

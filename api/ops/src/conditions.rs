@@ -44,7 +44,7 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
 
 /// The preconditions of a read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Conditions {
+pub struct ReadConditions {
     /// `If-Match`
     pub if_match: Option<ETagMatch>,
     /// `If-None-Match`
@@ -63,7 +63,7 @@ pub enum IfRange {
     /// The exact modification time, in seconds since the Unix epoch.
     Date(i64),
     /// A value that can match no object, such as a malformed ETag.
-    Never,
+    NeverMatches,
 }
 
 impl IfRange {
@@ -73,7 +73,7 @@ impl IfRange {
             Self::Date(seconds) => {
                 u64::try_from(*seconds).is_ok_and(|date_s| date_s == manifest.modified_ms / 1000)
             }
-            Self::Never => false,
+            Self::NeverMatches => false,
         }
     }
 }
@@ -88,7 +88,7 @@ pub enum PreconditionOutcome {
     NotModified,
 }
 
-impl Conditions {
+impl ReadConditions {
     pub fn evaluate(&self, manifest: &Manifest) -> PreconditionOutcome {
         let modified_s = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
         let if_match_result = self
@@ -149,7 +149,7 @@ mod tests {
                 parts: None,
             }])
         };
-        Conditions {
+        ReadConditions {
             if_match: if_match_result.map(etag_condition),
             if_none_match: if_none_match_result.map(etag_condition),
             modified_since_s,
@@ -198,17 +198,17 @@ mod tests {
             Failed
         );
         assert_eq!(
-            Conditions {
+            ReadConditions {
                 if_none_match: Some(ETagMatch::Any),
-                ..Conditions::default()
+                ..ReadConditions::default()
             }
             .evaluate(&test_manifest()),
             NotModified
         );
         assert_eq!(
-            Conditions {
+            ReadConditions {
                 if_match: Some(ETagMatch::OneOf(Vec::new())),
-                ..Conditions::default()
+                ..ReadConditions::default()
             }
             .evaluate(&test_manifest()),
             Failed

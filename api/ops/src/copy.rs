@@ -15,13 +15,13 @@
 
 use crate::checksum::MultiChecksumHasher;
 use crate::condition_keys;
-use crate::conditions::{Conditions, PreconditionOutcome};
+use crate::conditions::{PreconditionOutcome, ReadConditions};
 use crate::encryption::{ReadScope, WriteEncryption, unlock_for_read};
 use crate::reading::open;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    BodyStream, BodySummary, ComputedDigests, PutResult, ReadError, ReadRange, Source, SourceError,
-    WriteDestination, WriteError,
+    BodyStream, BodySummary, ComputedDigests, ObjectSource, PutResult, ReadError, ReadRange,
+    SourceError, WriteDestination, WriteError,
 };
 use crate::{Backend, OpError};
 use bytes::Bytes;
@@ -52,7 +52,7 @@ pub struct CopySourceSpec {
     pub version: Option<VersionRef>,
     pub range: ReadRange,
     /// Preconditions on the source.
-    pub conditions: Conditions,
+    pub conditions: ReadConditions,
     /// The source's SSE-C key.
     pub customer_key: Option<CustomerKey>,
 }
@@ -70,7 +70,7 @@ impl CopySourceSpec {
         )
         .await;
         open_result
-            .map(|open_result| open_result.attributes.tags)
+            .map(|source_object| source_object.attributes.tags)
             .unwrap_or_default()
     }
 }
@@ -81,7 +81,7 @@ pub fn with_source_tags(
     access_request: &AccessRequest,
     tags: &[(String, String)],
 ) -> AccessRequest {
-    access_request.replacing_condition_keys(
+    access_request.with_replaced_condition_keys(
         &["s3:requestobjecttag"],
         condition_keys::from_object_tags(tags.iter().cloned()),
     )
@@ -110,7 +110,7 @@ impl CopyLimiter {
         }
     }
 
-    async fn acquire(&self) -> Result<SemaphorePermit<'_>, OpError> {
+    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, OpError> {
         let acquire_result = timeout(self.permit_timeout, self.permits.acquire()).await;
         acquire_result
             .ok()
@@ -133,7 +133,7 @@ impl CopyLimiter {
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
         write_access_request.authorize_with_refresh(backend).await?;
-        let _permit = self.acquire().await?;
+        let _permit = self.acquire_permit().await?;
         run_copy(
             backend,
             copy_source,
@@ -168,7 +168,7 @@ where
             let message =
                 "The source of a copy request may not specifically refer to a delete marker by \
                  version id.";
-            OpError::Invalid(message.to_owned())
+            OpError::InvalidRequest(message.to_owned())
         }
         error => error.into(),
     })?;
@@ -177,7 +177,7 @@ where
         &copy_source.read_access_request,
         &mut source_object,
         copy_source.customer_key.as_ref(),
-        ReadScope::Bytes,
+        ReadScope::Data,
     )
     .await?;
     if copy_source.conditions.evaluate(&source_object.manifest) != PreconditionOutcome::Satisfied {
@@ -189,18 +189,18 @@ where
             "The specified copy source is larger than the maximum allowable size for a copy \
              source: {PUT_BYTES_MAX}"
         );
-        return Err(OpError::Invalid(message));
+        return Err(OpError::InvalidRequest(message));
     }
     let target = make_target(&source_object.manifest, &source_object.attributes)?;
-    let mut relay = RelaySource::new(source_object.body, end - start, target.checksum_kinds);
-    relay.prefetch(STRIPE_DATA_BYTES_MAX).await?;
+    let mut relay_source = RelaySource::new(source_object.body, end - start, target.checksum_kinds);
+    relay_source.prefetch_to_heap(STRIPE_DATA_BYTES_MAX).await?;
     let copy_access_request = write_access_request.with_event_kind(EventKind::Copy);
     match encryption
         .store(
             backend,
             &copy_access_request,
             target.destination,
-            &mut relay,
+            &mut relay_source,
         )
         .await
     {
@@ -208,7 +208,7 @@ where
             put_result.transports.extend(source_object.transports);
             Ok((put_result, source_object.version_id))
         }
-        Err(error) => Err(relay.root_cause(error)),
+        Err(error) => Err(relay_source.root_cause(error)),
     }
 }
 
@@ -216,19 +216,23 @@ where
 pub struct RelaySource {
     stream: Box<dyn BodyStream>,
     buffered_bytes: Bytes,
-    size: u64,
+    total_bytes: u64,
     bytes_read: u64,
     hashers: Option<MultiChecksumHasher>,
     read_error: Option<ReadError>,
 }
 
 impl RelaySource {
-    /// Reads `size` bytes from `stream`, and computes a checksum for each of `checksum_kinds`.
-    pub fn new(stream: Box<dyn BodyStream>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
+    /// Reads `total_bytes` bytes from `stream`, and computes a checksum for each of `checksum_kinds`.
+    pub fn new(
+        stream: Box<dyn BodyStream>,
+        total_bytes: u64,
+        checksum_kinds: Vec<ChecksumKind>,
+    ) -> Self {
         Self {
             stream,
             buffered_bytes: Bytes::new(),
-            size,
+            total_bytes,
             bytes_read: 0,
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             read_error: None,
@@ -243,8 +247,8 @@ impl RelaySource {
 
     /// Copies at least the first `prefetch_bytes` bytes to the heap, so that the GET pipeline can
     /// free the buffers that held them. Copies all the data if there is less.
-    async fn prefetch(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
-        let prefetch_bytes = usize::try_from(self.size)
+    async fn prefetch_to_heap(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
+        let prefetch_bytes = usize::try_from(self.total_bytes)
             .unwrap_or(usize::MAX)
             .min(prefetch_bytes);
         let mut prefetched_data = Vec::with_capacity(prefetch_bytes);
@@ -260,9 +264,9 @@ impl RelaySource {
 }
 
 #[async_trait::async_trait]
-impl Source for RelaySource {
+impl ObjectSource for RelaySource {
     fn size(&self) -> u64 {
-        self.size
+        self.total_bytes
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
@@ -273,20 +277,20 @@ impl Source for RelaySource {
                     self.read_error = Some(error);
                     return Err(SourceError::Truncated);
                 }
-                None if self.bytes_read == self.size => return Ok(0),
+                None if self.bytes_read == self.total_bytes => return Ok(0),
                 None => return Err(SourceError::Truncated),
             }
         }
         let chunk = self
             .buffered_bytes
             .split_to(self.buffered_bytes.len().min(buffer.len()));
-        let (output, _) = buffer.split_at_mut(chunk.len());
-        output.copy_from_slice(&chunk);
+        let (filled_buffer, _) = buffer.split_at_mut(chunk.len());
+        filled_buffer.copy_from_slice(&chunk);
         if let Some(hashers) = &mut self.hashers {
-            hashers.update(output);
+            hashers.update(filled_buffer);
         }
-        self.bytes_read += output.len() as u64;
-        Ok(output.len())
+        self.bytes_read += filled_buffer.len() as u64;
+        Ok(filled_buffer.len())
     }
 
     fn wants_crc64(&self) -> bool {
@@ -296,7 +300,7 @@ impl Source for RelaySource {
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        if self.bytes_read != self.size {
+        if self.bytes_read != self.total_bytes {
             return Err(SourceError::Truncated);
         }
         let hashers = self.hashers.take().ok_or_else(|| {
@@ -367,7 +371,7 @@ mod tests {
                 11,
                 Vec::new(),
             );
-            relay.prefetch(prefetch_bytes).await.unwrap();
+            relay.prefetch_to_heap(prefetch_bytes).await.unwrap();
             assert!(relay.buffered_bytes.len() >= prefetch_bytes.min(11));
             assert_eq!(read_to_end(&mut relay).await.unwrap(), b"hello world");
         }
@@ -377,7 +381,7 @@ mod tests {
             Vec::new(),
         );
         assert!(matches!(
-            relay.prefetch(9).await,
+            relay.prefetch_to_heap(9).await,
             Err(ReadError::Overloaded)
         ));
     }
@@ -388,13 +392,13 @@ mod tests {
             permit_timeout: Duration::from_millis(50),
             ..CopyLimiter::new(COPY_MEMORY_BYTES)
         };
-        let permit = limiter.acquire().await.unwrap();
+        let permit = limiter.acquire_permit().await.unwrap();
         assert!(matches!(
-            limiter.acquire().await,
+            limiter.acquire_permit().await,
             Err(OpError::Write(WriteError::Overloaded))
         ));
         drop(permit);
-        assert!(limiter.acquire().await.is_ok());
+        assert!(limiter.acquire_permit().await.is_ok());
         assert_eq!(
             CopyLimiter::new(usize::MAX).permits.available_permits(),
             CONCURRENT_COPIES_MAX
@@ -407,13 +411,16 @@ mod tests {
         let mut relay = RelaySource::new(
             Box::new(MockBodyStream(vec![
                 Ok("hello"),
-                Err(ReadError::Unavailable("x".into())),
+                Err(ReadError::ShardsUnavailable("x".into())),
             ])),
             11,
             Vec::new(),
         );
         assert!(read_to_end(&mut relay).await.is_err());
-        assert!(matches!(relay.read_error, Some(ReadError::Unavailable(_))));
+        assert!(matches!(
+            relay.read_error,
+            Some(ReadError::ShardsUnavailable(_))
+        ));
         let mut relay =
             RelaySource::new(Box::new(MockBodyStream(vec![Ok("hello")])), 11, Vec::new());
         assert_eq!(read_to_end(&mut relay).await, Err(SourceError::Truncated));

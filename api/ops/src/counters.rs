@@ -11,14 +11,14 @@ mod requests;
 mod slowest;
 
 pub use handles::HandleCounters;
-pub use operation::{Operation, ResourceKind};
+pub use operation::{MetricsOperation, ResourceKind};
 pub use requests::{
     BucketCounters, BucketMetrics, CompletedRequest, OperationMetrics, RequestCounters,
     RequestLatency, RequestMetrics, RequestTraffic, RequestTransport,
 };
 pub use slowest::SlowRequest;
 
-use crate::transport::{PROVIDERS, TrafficByTransport};
+use crate::transport::{ALL_PROVIDERS, TrafficByTransport};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ pub struct GatewayCounters {
     pub coalesced_reads: AtomicU64,
     /// Requests to storage nodes that fetched several ranges at once, on behalf of a batched read.
     pub batched_fetches: AtomicU64,
-    pub stripes: AtomicU64,
+    pub durable_stripes: AtomicU64,
     /// Durable stripes that are shared by several small objects.
     pub shared_stripes: AtomicU64,
     /// Objects stored in shared stripes.
@@ -82,7 +82,7 @@ pub struct GatewayCounters {
     /// Extra shard reads issued because a shard read was slow.
     pub read_hedges: AtomicU64,
     /// Stripe reads that had to reconstruct a data shard from the other shards.
-    pub reconstructions: AtomicU64,
+    pub reconstructing_reads: AtomicU64,
     /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
     /// Number of direct reads. In a direct read, storage nodes are asked to write the data straight
@@ -121,7 +121,7 @@ pub struct GatewayCounters {
     /// Failed attempts to deliver an event. Each is retried.
     pub events_failed: AtomicU64,
     /// Shards and bytes exchanged with the storage nodes, by transport.
-    pub traffic: TrafficByTransport,
+    pub node_traffic: TrafficByTransport,
     /// Counters for HTTP requests that ask for their body to be transferred by RDMA.
     pub rdma_tokens: Arc<RdmaTokenCounters>,
     pub object_handles: Arc<HandleCounters>,
@@ -141,9 +141,10 @@ impl GatewayCounters {
     /// Returns the name and current value of each exported counter. Names ending in `_nanos` are
     /// times, and names ending in `_bytes` are sizes; the rest are counts.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
-        let mut values = Vec::new();
-        let mut add_counter =
-            |name: String, value: &AtomicU64| values.push((name, value.load(Ordering::Relaxed)));
+        let mut named_values = Vec::new();
+        let mut add_counter = |name: String, value: &AtomicU64| {
+            named_values.push((name, value.load(Ordering::Relaxed)));
+        };
         // `stages` omits hashing, because hashing runs concurrently with the other stages.
         for (name, stage) in self.stages().into_iter().chain([("hash", &self.hash)]) {
             add_counter(format!("{name}_times"), &stage.count);
@@ -158,14 +159,14 @@ impl GatewayCounters {
             ("shared_lookups", &self.coalesced_lookups),
             ("shared_reads", &self.coalesced_reads),
             ("batched_fetches", &self.batched_fetches),
-            ("stripes", &self.stripes),
+            ("stripes", &self.durable_stripes),
             ("shared_stripes", &self.shared_stripes),
             ("packed_objects", &self.packed_objects),
             ("repacked_objects", &self.repacked_objects),
             ("write_hedges", &self.write_hedges),
             ("substitutes", &self.substitute_writes),
             ("read_hedges", &self.read_hedges),
-            ("reconstructions", &self.reconstructions),
+            ("reconstructions", &self.reconstructing_reads),
             ("bad_shards", &self.bad_shards),
             ("direct_reads", &self.direct_reads),
             ("direct_bytes", &self.direct_bytes),
@@ -199,17 +200,17 @@ impl GatewayCounters {
         for (name, value) in self.object_handles.named_values() {
             add_counter(name.to_owned(), value);
         }
-        for provider in PROVIDERS {
-            let traffic = self.traffic.get(provider);
+        for provider in ALL_PROVIDERS {
+            let traffic = self.node_traffic.get(provider);
             add_counter(format!("{provider}_stored_shards"), &traffic.stored_shards);
             add_counter(format!("{provider}_stored_bytes"), &traffic.stored_bytes);
             add_counter(
                 format!("{provider}_fetched_shards"),
-                &traffic.fetched_shards,
+                &traffic.fetched_shard_count,
             );
             add_counter(format!("{provider}_fetched_bytes"), &traffic.fetched_bytes);
         }
-        values
+        named_values
     }
 
     /// Returns the PUT stages in pipeline order, followed by the GET stages.
@@ -264,7 +265,7 @@ impl StageTimings {
     }
 
     /// Wraps `future` so that its completion is recorded as one execution of this stage.
-    pub fn measure<F: Future>(&self, future: F) -> TimedFuture<'_, F> {
+    pub fn time_future<F: Future>(&self, future: F) -> TimedFuture<'_, F> {
         TimedFuture {
             stage: self,
             started_at: None,
@@ -294,10 +295,10 @@ impl<F: Future> Future for TimedFuture<'_, F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let now = Instant::now();
-        let started_at = *self.started_at.get_or_insert(now);
+        let poll_started_at = Instant::now();
+        let started_at = *self.started_at.get_or_insert(poll_started_at);
         let poll_result = self.future.as_mut().poll(context);
-        self.busy_nanos += now.elapsed().as_nanos() as u64;
+        self.busy_nanos += poll_started_at.elapsed().as_nanos() as u64;
         if poll_result.is_ready() {
             self.stage
                 .record_execution(started_at.elapsed().as_nanos() as u64, self.busy_nanos);

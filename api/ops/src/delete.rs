@@ -2,7 +2,7 @@
 
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
-use crate::retention::{wait_if_retention_just_expired, with_governance_bypass};
+use crate::retention::{resolve_governance_bypass, wait_if_retention_just_expired};
 use crate::transfer::AuthorizedBucket;
 use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
@@ -47,7 +47,7 @@ impl DeleteRequest {
         } = self.clone();
         let has_only_object_precondition = conditions
             == DeleteConditions {
-                object: conditions.object.clone(),
+                precondition: conditions.precondition.clone(),
                 ..DeleteConditions::default()
             };
         let creates_delete_marker = version.is_none() && bucket.is_versioned();
@@ -68,7 +68,7 @@ impl DeleteRequest {
             return IndexCommand::DeleteObject {
                 bucket: bucket.id,
                 key,
-                precondition: conditions.object,
+                precondition: conditions.precondition,
             };
         }
         let marker_params = NewVersion {
@@ -97,7 +97,7 @@ pub struct DeleteOutcome {
     /// or nothing was deleted.
     pub version_id: Option<VersionId>,
     /// Whether `version_id` refers to a delete marker.
-    pub is_marker: bool,
+    pub is_delete_marker: bool,
 }
 
 /// Deletes an object or version. Deleting a missing object succeeds, unless a precondition requires
@@ -105,47 +105,52 @@ pub struct DeleteOutcome {
 pub async fn delete_one(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    deletion: &DeleteRequest,
+    delete_request: &DeleteRequest,
 ) -> Result<DeleteOutcome, OpError> {
     let deleted_at_ms = now_ms();
     let access_request = reading::with_precondition_permission(
         backend,
         access_request,
-        &deletion.key,
-        &deletion.conditions.object,
+        &delete_request.key,
+        &delete_request.conditions.precondition,
     )
     .await?;
     let (access_request, bypass_governance) =
-        with_governance_bypass(backend, &access_request, deletion.bypass_governance);
-    let deletion = DeleteRequest {
+        resolve_governance_bypass(backend, &access_request, delete_request.bypass_governance);
+    let delete_request = DeleteRequest {
         bypass_governance,
-        ..deletion.clone()
+        ..delete_request.clone()
     };
     // Whether the bucket's versioning is enabled or suspended. `build_command` sets this each time
     // it runs.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
-        deletion.to_command(bucket, deleted_at_ms)
+        delete_request.to_command(bucket, deleted_at_ms)
     };
     let mut result = backend
-        .commit(&access_request, &deletion.key, &build_command)
+        .commit(&access_request, &delete_request.key, &build_command)
         .await;
     if matches!(result, Err(OpError::Locked))
-        && wait_if_retention_just_expired(backend, &access_request, &deletion.key, deletion.version)
-            .await
+        && wait_if_retention_just_expired(
+            backend,
+            &access_request,
+            &delete_request.key,
+            delete_request.version,
+        )
+        .await
     {
         result = backend
-            .commit(&access_request, &deletion.key, &build_command)
+            .commit(&access_request, &delete_request.key, &build_command)
             .await;
     }
     match result? {
         IndexSuccess::VersionDeleted {
-            version_id: id,
-            is_marker,
+            version_id,
+            is_delete_marker,
         } => Ok(DeleteOutcome {
-            version_id: id.filter(|_| is_bucket_versioned.into_inner()),
-            is_marker,
+            version_id: version_id.filter(|_| is_bucket_versioned.into_inner()),
+            is_delete_marker,
         }),
         _ => Ok(DeleteOutcome::default()),
     }
@@ -156,28 +161,28 @@ pub async fn delete_one(
 pub async fn delete_many(
     backend: &dyn Backend,
     access_request: &AccessRequest,
-    deletions: Vec<DeleteRequest>,
+    delete_requests: Vec<DeleteRequest>,
 ) -> Vec<Result<DeleteOutcome, OpError>> {
-    let delete_futures = deletions.into_iter().map(|deletion| {
-        let actions =
-            actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
-        let version_id = deletion.version.map(|version| version.to_string());
+    let delete_futures = delete_requests.into_iter().map(|delete_request| {
+        let actions = actions::for_operation("DeleteObject", delete_request.version.is_some())
+            .unwrap_or_default();
+        let version_id = delete_request.version.map(|version| version.to_string());
         let access_request = access_request
             .with_separate_audit_entry(version_id.as_deref())
-            .for_actions(actions, Some(deletion.key.as_str()));
+            .for_actions(actions, Some(delete_request.key.as_str()));
         let condition_key_values = [
             condition_keys::from_version_id(version_id.as_deref()),
-            condition_keys::from_precondition(&deletion.conditions.object),
+            condition_keys::from_precondition(&delete_request.conditions.precondition),
         ];
         let access_request = access_request
-            .replacing_condition_keys(&["s3:if-match"], condition_key_values.concat());
+            .with_replaced_condition_keys(&["s3:if-match"], condition_key_values.concat());
         async move {
-            let result = delete_one(backend, &access_request, &deletion).await;
+            let result = delete_one(backend, &access_request, &delete_request).await;
             if let (Err(error), Some(request_context)) =
                 (&result, access_request.requester().request_context())
             {
                 request_context
-                    .trail()
+                    .audit_trail()
                     .record_error(Rejection::from(error.clone()).code());
             }
             result

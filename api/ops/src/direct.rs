@@ -59,13 +59,16 @@ pub enum ClientRoute {
 impl ClientRoute {
     pub fn is_supported_by_node(self, node_support: &DirectReadSupport) -> bool {
         match self {
-            Self::NodeListener(_) => self.endpoints(node_support).next().is_some(),
+            Self::NodeListener(_) => self.usable_endpoints(node_support).next().is_some(),
             Self::DcTarget => node_support.can_write_to_dc_targets,
         }
     }
 
     /// Returns those of the node's endpoints that use this route's transport.
-    pub fn endpoints(self, node_support: &DirectReadSupport) -> impl Iterator<Item = &String> {
+    pub fn usable_endpoints(
+        self,
+        node_support: &DirectReadSupport,
+    ) -> impl Iterator<Item = &String> {
         let scheme = match self {
             Self::NodeListener(Provider::Shm) => Some("shm"),
             Self::NodeListener(Provider::Tcp) => Some("tcp"),

@@ -6,7 +6,7 @@ use crate::transfer::{AccessError, Authorize as _};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use tenfour_access::{ApplicablePolicies, Request, decide};
+use tenfour_access::{ApplicablePolicies, Request, authorize_request};
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
@@ -24,12 +24,12 @@ const ACTION_BYTES_MAX: usize = 128;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ExplainQuery {
     /// A user name or an access key id.
-    pub user: String,
+    pub user_or_access_key: String,
     /// The IAM action, such as `s3:GetObject`.
     pub action: String,
     /// The resource's ARN, such as `arn:aws:s3:::bucket/key`, or `*` if the action has no specific
     /// resource.
-    pub resource: String,
+    pub resource_arn: String,
     /// The request's condition keys. `aws:SourceIp` defaults to 127.0.0.1. The time keys cannot be
     /// set, because the current time is always used.
     pub condition_keys: Vec<(String, String)>,
@@ -69,7 +69,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .condition_keys
         .iter()
         .try_for_each(|(key, _)| validate_condition_key(key))?;
-    let access_key_record = find_enabled_access_key(config, &query.user)?;
+    let access_key_record = find_enabled_access_key(config, &query.user_or_access_key)?;
     let requester = Requester::new(&access_key_record.access_key, &access_key_record.secret_key);
     let (source_ip_entries, other_condition_keys): (Vec<_>, Vec<_>) = query
         .condition_keys
@@ -77,9 +77,11 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .cloned()
         .partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP_KEY));
     let source_ip = match source_ip_entries.last() {
-        Some((_, source_ip)) => source_ip
-            .parse()
-            .map_err(|_| invalid_query_error(format!("invalid IP address {source_ip} for the condition key aws:SourceIp")))?,
+        Some((_, source_ip)) => source_ip.parse().map_err(|_| {
+            invalid_query_error(format!(
+                "invalid IP address {source_ip} for the condition key aws:SourceIp"
+            ))
+        })?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
     let request_context = RequestContext::new(Some(source_ip), "explain");
@@ -89,7 +91,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         return explain_non_s3_action(config, &requester, query);
     }
     let result = match query
-        .resource
+        .resource_arn
         .strip_prefix("arn:aws:s3:::")
         .filter(|path| *path != "*")
     {
@@ -114,18 +116,18 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         }
         None => requester
             .with_condition_keys(other_condition_keys)
-            .authorize(config, &query.action, &query.resource)
+            .authorize_account_action(config, &query.action, &query.resource_arn)
             .map(drop),
     };
     match (request_context.first_verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => Err(invalid_query_error(format!(
             "the bucket of the resource {} does not exist",
-            query.resource
+            query.resource_arn
         ))),
         (None, _) => Err(invalid_query_error(format!(
             "all requests of user {} are denied, because the user's policies cannot be parsed",
-            query.user
+            query.user_or_access_key
         ))),
     }
 }
@@ -158,49 +160,53 @@ fn explain_non_s3_action(
     let identity = identity.map_err(|_| {
         invalid_query_error(format!(
             "the policies of user {} cannot be parsed",
-            query.user
+            query.user_or_access_key
         ))
     })?;
-    let context = requester.condition_context(config, &identity);
+    let condition_keys = requester.condition_context(config, &identity);
     let policies = ApplicablePolicies {
         identity_policies: &identity.identity_policies,
         permissions_boundary: identity.permissions_boundary.as_deref(),
-        session: &identity.session_policies,
+        session_policies: &identity.session_policies,
         ..ApplicablePolicies::default()
     };
-    let (action, resource) = (query.action.as_str(), query.resource.as_str());
+    let (action, resource) = (query.action.as_str(), query.resource_arn.as_str());
     let principal = &identity.principal;
-    let decision = decide(
+    let decision = authorize_request(
         &policies,
         &Request {
             principal,
             action,
             resource,
-            context: &context,
+            context: &condition_keys,
         },
     );
-    let principal = principal.arn.clone();
+    let principal_arn = principal.arn.clone();
     Ok(Verdict {
-        principal_arn: principal,
+        principal_arn,
         action: action.to_owned(),
-        resource: resource.to_owned(),
+        resource_arn: resource.to_owned(),
         decision,
     })
 }
 
 /// Returns the record of an enabled access key, given either the key's id or a user name. For a
 /// user name, returns that user's first enabled key.
-fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
-    let is_enabled = |user: &&User| user.enabled;
-    if let Some(user) = config.users.get(name) {
-        let enabled_user = Some(user).filter(is_enabled);
-        return enabled_user
-            .ok_or_else(|| invalid_query_error(format!("the access key {name} is disabled")));
+fn find_enabled_access_key<'a>(
+    config: &'a Config,
+    user_or_access_key: &str,
+) -> Result<&'a User, ExplainError> {
+    let is_enabled = |key_record: &&User| key_record.enabled;
+    if let Some(key_record) = config.users.get(user_or_access_key) {
+        let enabled_key_record = Some(key_record).filter(is_enabled);
+        return enabled_key_record.ok_or_else(|| {
+            invalid_query_error(format!("the access key {user_or_access_key} is disabled"))
+        });
     }
     let directory = iam_directory(config);
-    let Ok(user) = directory.user(name) else {
+    let Ok(user) = directory.user(user_or_access_key) else {
         return Err(invalid_query_error(format!(
-            "no user has the name or access key {name}"
+            "no user has the name or access key {user_or_access_key}"
         )));
     };
     let mut access_keys = directory
@@ -208,7 +214,7 @@ fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a Use
         .filter_map(|key| config.users.get(key.access_key));
     access_keys.find(is_enabled).ok_or_else(|| {
         invalid_query_error(format!(
-            "user {name} has no enabled access key, and so cannot make requests"
+            "user {user_or_access_key} has no enabled access key, and so cannot make requests"
         ))
     })
 }
@@ -229,9 +235,9 @@ mod tests {
         };
         config.users.insert("ROOT".into(), root);
         let make_query = |user: &str, action: &str| ExplainQuery {
-            user: user.to_owned(),
+            user_or_access_key: user.to_owned(),
             action: action.to_owned(),
-            resource: "*".to_owned(),
+            resource_arn: "*".to_owned(),
             condition_keys: Vec::new(),
         };
         let verdict = explain(&config, &make_query("ROOT", "tenfour:GetCluster")).unwrap();

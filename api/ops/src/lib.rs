@@ -60,8 +60,8 @@ pub use not_ready::NotReady;
 
 use crate::counters::GatewayCounters;
 use crate::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, OpenObject, PutResult,
-    ReadError, ReadRange, Source, WriteDestination, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, ObjectSource, OpenObject,
+    PutResult, ReadError, ReadRange, WriteDestination, WriteError,
 };
 use encryption::EncryptionSettings;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ use thiserror::Error;
 pub trait Backend: Send + Sync + 'static {
     /// Returns the free memory of the PUT and GET pipelines, in bytes. Front ends call this at
     /// startup, when no memory is in use, to learn the total budget.
-    fn memory_bytes(&self) -> usize {
+    fn free_memory_bytes(&self) -> usize {
         usize::MAX
     }
     /// Returns `Ok` if requests can be served now, and otherwise the reason.
@@ -106,7 +106,7 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Returns the validator for replication destinations, or `None` if this gateway does not run
     /// replication.
-    fn replication_destination_check(&self) -> Option<Arc<dyn replication::DestinationCheck>> {
+    fn replication_destination_check(&self) -> Option<Arc<dyn replication::DestinationValidator>> {
         None
     }
     /// Returns the manager that wraps the data keys of encrypted objects.
@@ -124,7 +124,7 @@ pub trait Backend: Send + Sync + 'static {
     }
     /// Returns a ticket that lets a client connect to the storage nodes for direct reads, or `None`
     /// if the backend has no nodes.
-    fn issue_ticket(&self, _session: u64, _expires_s: u64) -> Option<DirectReadTicket> {
+    fn issue_direct_read_ticket(&self, _session: u64, _expires_s: u64) -> Option<DirectReadTicket> {
         None
     }
     /// Returns the cluster's feature level, which is the highest level that all of its processes
@@ -161,7 +161,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         authorizer: &dyn Authorize,
         destination: WriteDestination,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<PutResult, WriteError>;
     /// Reads an object, or one of its versions.
     async fn get(
@@ -184,12 +184,15 @@ pub trait Backend: Send + Sync + 'static {
     /// Starts fetching the data of several objects, batching the requests to the storage nodes.
     /// `bodies` must not have been read from yet. Returns one result per body. Do not read a body
     /// whose prefetch failed.
-    async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
+    async fn prefetch_bodies(
+        &self,
+        bodies: Vec<&mut Box<dyn BodyStream>>,
+    ) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
     /// Copies the version into this cluster from the store that its bucket is being imported from,
     /// and waits for the copy. Call it if [`OpenObject::is_from_import_source`] is true.
-    async fn fetch_imported(
+    async fn ensure_version_imported(
         &self,
         _authorizer: &dyn Authorize,
         _key: &ObjectKey,
@@ -274,7 +277,7 @@ pub enum OpError {
     Cluster(#[from] ClusterRejection),
     /// An object cannot be encrypted or decrypted.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    EncryptionKey(#[from] KeyError),
     /// The bucket has objects or uploads.
     #[error("the bucket is not empty")]
     BucketNotEmpty,
@@ -303,7 +306,7 @@ pub enum OpError {
     #[error("part {0} is too small")]
     PartTooSmall(u32),
     #[error("the object is too large")]
-    TooLarge,
+    ObjectTooLarge,
     #[error("the object's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
     /// The request needs a higher feature level than the cluster has.
@@ -311,7 +314,7 @@ pub enum OpError {
     InsufficientFeatureLevel(String),
     /// The request is self-contradictory or cannot be satisfied.
     #[error("{0}")]
-    Invalid(String),
+    InvalidRequest(String),
     /// The metadata service is unreachable; nothing was changed.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
@@ -362,18 +365,20 @@ impl OpError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Metadata(_) | Self::OutcomeUnknown | Self::BucketClosing => true,
-            Self::Key(error) => matches!(error, KeyError::Unavailable(_)),
+            Self::EncryptionKey(error) => matches!(error, KeyError::Unavailable(_)),
             Self::Read(error) => {
                 matches!(
                     error,
-                    ReadError::Unavailable(_) | ReadError::Overloaded | ReadError::Metadata(_)
+                    ReadError::ShardsUnavailable(_)
+                        | ReadError::Overloaded
+                        | ReadError::MetadataUnavailable(_)
                 )
             }
             Self::Write(error) => matches!(
                 error,
-                WriteError::Unavailable(_)
+                WriteError::DisksUnavailable(_)
                     | WriteError::Overloaded
-                    | WriteError::Metadata(_)
+                    | WriteError::MetadataUnavailable(_)
                     | WriteError::OutcomeUnknown
             ),
             _ => false,
@@ -382,7 +387,9 @@ impl OpError {
 
     /// Returns the error for a metadata response of the wrong type.
     pub fn unexpected_response(request_name: &str) -> Self {
-        Self::Metadata(format!("unexpected response type for the {request_name} request"))
+        Self::Metadata(format!(
+            "unexpected response type for the {request_name} request"
+        ))
     }
 }
 

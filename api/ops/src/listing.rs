@@ -41,7 +41,7 @@ pub async fn list_page(
     let limit = page_request
         .limit
         .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
-    let fetch_page = |bucket_id| {
+    let fetch_page = |bucket| {
         let PageRequest {
             prefix,
             delimiter,
@@ -49,14 +49,14 @@ pub async fn list_page(
             ..
         } = page_request.clone();
         backend.list(ListRequest {
-            bucket: bucket_id,
+            bucket,
             prefix,
             delimiter,
             after: start_after,
             limit,
         })
     };
-    list_authorized(backend, access_request, limit, fetch_page).await
+    fetch_authorized_page(backend, access_request, limit, fetch_page).await
 }
 
 /// Lists one page of versions. The listing resumes after the key and version in `start_after`, and
@@ -70,13 +70,13 @@ pub async fn list_versions(
     let limit = page_request
         .limit
         .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
-    let fetch_page = |bucket_id| {
+    let fetch_page = |bucket| {
         let PageRequest {
             prefix, delimiter, ..
         } = page_request.clone();
         let start_after_marker = start_after.clone();
         let request = VersionsRequest {
-            bucket: bucket_id,
+            bucket,
             prefix,
             delimiter,
             after: start_after_marker,
@@ -85,10 +85,10 @@ pub async fn list_versions(
         };
         backend.list_versions(request)
     };
-    list_authorized(backend, access_request, limit, fetch_page).await
+    fetch_authorized_page(backend, access_request, limit, fetch_page).await
 }
 
-async fn list_authorized<P, F>(
+async fn fetch_authorized_page<P, F>(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     limit: u32,
@@ -142,7 +142,7 @@ pub async fn check_import_source(
     let config = backend.refresh_config().await?;
     let settings = config.bucket_settings(access_request.check(&config)?.id);
     if settings.documents.contains_key(IMPORT_DOCUMENT) {
-        return Err(OpError::Invalid(
+        return Err(OpError::InvalidRequest(
             "An import into this bucket is in progress. Finish or cancel it before importing from this bucket.".to_owned(),
         ));
     }

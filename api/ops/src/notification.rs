@@ -18,7 +18,7 @@ pub const DOCUMENT_NAME: &str = "notification";
 const RULES_MAX: usize = 100;
 /// Maximum length of a rule's key prefix or suffix.
 const FILTER_BYTES_MAX: usize = 1024;
-const ID_CHARS_MAX: usize = 255;
+const RULE_ID_CHARS_MAX: usize = 255;
 
 /// All event names that S3 defines. Rules may use any of them, including those that Tenfour never
 /// emits.
@@ -125,17 +125,17 @@ impl NotificationRules {
     /// Returns a bucket's rules, which are parsed once and cached in `settings`.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
-        Some(settings.parsed_cache.get_or_init(|| Self::from_text(text)))
+        Some(settings.parsed_cache.get_or_init(|| Self::from_json(text)))
     }
 
     /// Parses rules as they are stored in a bucket's settings.
-    pub fn from_text(text: &str) -> Self {
-        // Parsing cannot fail, because only `to_text` writes this document.
+    pub fn from_json(text: &str) -> Self {
+        // Parsing cannot fail, because only `to_json` writes this document.
         serde_json::from_str(text).unwrap_or_default()
     }
 
-    /// The inverse of [`NotificationRules::from_text`].
-    pub fn to_text(&self) -> String {
+    /// The inverse of [`NotificationRules::from_json`].
+    pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
@@ -157,9 +157,12 @@ impl NotificationRules {
                 .iter()
                 .any(|event| events_overlap(event, event_name(kind)))
         });
-        let decoded_match = rules_for_event
-            .clone()
-            .find(|rule| key_matches(&decode_filter(rule.prefix()), &decode_filter(rule.suffix())));
+        let decoded_match = rules_for_event.clone().find(|rule| {
+            key_matches(
+                &url_decode_filter(rule.prefix()),
+                &url_decode_filter(rule.suffix()),
+            )
+        });
         decoded_match
             .or_else(|| rules_for_event.find(|rule| key_matches(rule.prefix(), rule.suffix())))
     }
@@ -202,7 +205,7 @@ impl NotificationRule {
         {
             return Err(RuleError::UnsupportedEvent);
         }
-        if self.id.chars().count() > ID_CHARS_MAX {
+        if self.id.chars().count() > RULE_ID_CHARS_MAX {
             return Err(RuleError::IdTooLong);
         }
         if self.prefix().len().max(self.suffix().len()) > FILTER_BYTES_MAX {
@@ -220,18 +223,18 @@ impl NotificationRule {
                 .iter()
                 .any(|other_event| events_overlap(event, other_event))
         }) && prefixes_overlap(
-            &decode_filter(self.prefix()),
-            &decode_filter(other.prefix()),
+            &url_decode_filter(self.prefix()),
+            &url_decode_filter(other.prefix()),
         ) && suffixes_overlap(
-            &decode_filter(self.suffix()),
-            &decode_filter(other.suffix()),
+            &url_decode_filter(self.suffix()),
+            &url_decode_filter(other.suffix()),
         )
     }
 }
 
 /// URL-decodes a rule's prefix or suffix. S3 expects them to be encoded like the keys in event
 /// messages, with `+` for a space. Invalid encodings such as `100%` are taken literally.
-fn decode_filter(filter: &str) -> Cow<'_, str> {
+fn url_decode_filter(filter: &str) -> Cow<'_, str> {
     let decoded_filter = filter
         .contains(['%', '+'])
         .then(|| percent_decode(filter, true));
@@ -272,7 +275,7 @@ mod tests {
             make_rule("gone", &["s3:ObjectRemoved:Delete"], "", ""),
         ]);
         assert_eq!(rules.check(), Ok(()));
-        let rules = NotificationRules::from_text(&rules.to_text());
+        let rules = NotificationRules::from_json(&rules.to_json());
         let matching_rule_id = |kind, key| {
             let key = ObjectKey::new(key).unwrap();
             rules

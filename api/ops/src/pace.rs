@@ -42,7 +42,7 @@ pub struct SlowClientGuard {
     window_bytes: u64,
     /// Reports whether other requests are stalled waiting for the memory or connection that this
     /// body holds. If `None`, the body is never evicted.
-    shortage: Option<ShortageSignal>,
+    shortage_signal: Option<ShortageSignal>,
 }
 
 impl Default for SlowClientGuard {
@@ -60,15 +60,15 @@ impl SlowClientGuard {
             is_first_window: true,
             window_wait_time: Duration::ZERO,
             window_bytes: 0,
-            shortage: None,
+            shortage_signal: None,
         }
     }
 
     /// Makes the body subject to eviction while other requests wait for the resource that the body
     /// holds.
-    pub fn with_shortage(self, shortage: ShortageSignal) -> Self {
+    pub fn with_shortage_signal(self, shortage_signal: ShortageSignal) -> Self {
         Self {
-            shortage: Some(shortage),
+            shortage_signal: Some(shortage_signal),
             ..self
         }
     }
@@ -82,7 +82,7 @@ impl SlowClientGuard {
     }
 
     /// Waits for the client's next data. Returns `None` if the client is too slow.
-    pub async fn wait<T>(&mut self, next_data: impl Future<Output = T>) -> Option<T> {
+    pub async fn wait_for_data<T>(&mut self, next_data: impl Future<Output = T>) -> Option<T> {
         if self.window_ended_too_slow() || self.should_evict(Duration::ZERO) {
             return None;
         }
@@ -100,7 +100,7 @@ impl SlowClientGuard {
     }
 
     async fn wait_for_eviction(&self, idle_since: Instant) {
-        if self.shortage.is_none() {
+        if self.shortage_signal.is_none() {
             std::future::pending::<()>().await;
         }
         while !self.should_evict(idle_since.elapsed()) {
@@ -114,7 +114,7 @@ impl SlowClientGuard {
             self.window_wait_time + idle_time,
             SHORTAGE_GRACE_PERIOD.scaled(),
         );
-        self.shortage
+        self.shortage_signal
             .as_ref()
             .is_some_and(ShortageSignal::is_active)
             && total_wait >= grace_period
@@ -195,8 +195,11 @@ mod tests {
     #[tokio::test]
     async fn idle_client_times_out() {
         let mut guard = SlowClientGuard::new(TICK, TICK);
-        assert_eq!(guard.wait(async { 1 }).await, Some(1));
-        assert_eq!(guard.wait(std::future::pending::<()>()).await, None);
+        assert_eq!(guard.wait_for_data(async { 1 }).await, Some(1));
+        assert_eq!(
+            guard.wait_for_data(std::future::pending::<()>()).await,
+            None
+        );
     }
 
     #[tokio::test]
@@ -204,9 +207,18 @@ mod tests {
         let mut slow_guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         let mut fast_guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         let mut wait_count = 0;
-        while slow_guard.wait(tokio::time::sleep(TICK)).await.is_some() {
+        while slow_guard
+            .wait_for_data(tokio::time::sleep(TICK))
+            .await
+            .is_some()
+        {
             slow_guard.record_received(1);
-            assert!(fast_guard.wait(tokio::time::sleep(TICK)).await.is_some());
+            assert!(
+                fast_guard
+                    .wait_for_data(tokio::time::sleep(TICK))
+                    .await
+                    .is_some()
+            );
             fast_guard.record_received(1 << 20);
             wait_count += 1;
             assert!(wait_count < 100, "the slow client was not detected");
@@ -216,10 +228,10 @@ mod tests {
 
     #[test]
     fn shortage_evicts_slow_and_idle_bodies() {
-        let make_guard = |wait_time, window_bytes, shortage| SlowClientGuard {
-            window_wait_time: wait_time,
+        let make_guard = |window_wait_time, window_bytes, shortage_signal| SlowClientGuard {
+            window_wait_time,
             window_bytes,
-            ..SlowClientGuard::default().with_shortage(shortage)
+            ..SlowClientGuard::default().with_shortage_signal(shortage_signal)
         };
         let active_shortage = ShortageSignal {
             stalled_waiter_count: Arc::new(AtomicUsize::new(1)),
@@ -261,12 +273,13 @@ mod tests {
 
     #[tokio::test]
     async fn long_wait_signals_shortage() {
-        let shortage = ShortageSignal::default();
-        let mut unstalled_waiter =
-            pin!(shortage.track_wait(Duration::from_secs(600), std::future::pending::<()>()));
+        let shortage_signal = ShortageSignal::default();
+        let mut unstalled_waiter = pin!(
+            shortage_signal.track_wait(Duration::from_secs(600), std::future::pending::<()>())
+        );
         let mut stalled_waiter =
-            Box::pin(shortage.track_wait(Duration::ZERO, std::future::pending::<()>()));
-        while !shortage.is_active() {
+            Box::pin(shortage_signal.track_wait(Duration::ZERO, std::future::pending::<()>()));
+        while !shortage_signal.is_active() {
             assert!(
                 futures::poll!(unstalled_waiter.as_mut()).is_pending()
                     && futures::poll!(stalled_waiter.as_mut()).is_pending()
@@ -274,7 +287,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(stalled_waiter);
-        assert!(!shortage.is_active());
+        assert!(!shortage_signal.is_active());
     }
 
     #[tokio::test]
@@ -282,7 +295,11 @@ mod tests {
         let mut guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         guard.record_received(1 << 40);
         let mut wait_count = 0;
-        while guard.wait(tokio::time::sleep(TICK)).await.is_some() {
+        while guard
+            .wait_for_data(tokio::time::sleep(TICK))
+            .await
+            .is_some()
+        {
             guard.record_received(1);
             wait_count += 1;
             assert!(wait_count < 100, "the slow client was not detected");
@@ -294,7 +311,7 @@ mod tests {
         let mut guard = SlowClientGuard::new(TICK, TICK);
         for _ in 0..10 {
             tokio::time::sleep(TICK).await;
-            assert!(guard.wait(async {}).await.is_some());
+            assert!(guard.wait_for_data(async {}).await.is_some());
         }
     }
 }

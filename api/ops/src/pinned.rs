@@ -3,7 +3,7 @@
 //!
 //! Access is authorized when the handle is opened, not on each read. The version stays readable,
 //! even after it is deleted, until the [`PinnedVersion`] is dropped. The front end must drop it
-//! when [`PinnedVersion::is_allowed`] returns false.
+//! when [`PinnedVersion::is_still_authorized`] returns false.
 
 use crate::encryption::{ReadScope, may_decrypt, unlock_for_read};
 use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
@@ -78,7 +78,7 @@ impl PinnedVersion {
             last_lookup_started_at: Mutex::new(Some(lookup_started_at)),
             are_attributes_uncertain: AtomicBool::new(false),
             body: body.ok_or_else(|| {
-                OpError::Invalid(
+                OpError::InvalidRequest(
                     "Cannot open a handle: the object's data cannot be pinned.".to_owned(),
                 )
             })?,
@@ -106,7 +106,7 @@ impl PinnedVersion {
     ///
     /// If `are_attributes_uncertain` is set, the request must also be allowed for an object that
     /// has no tags or ACL grants.
-    pub fn is_allowed(&self, backend: &dyn Backend) -> bool {
+    pub fn is_still_authorized(&self, backend: &dyn Backend) -> bool {
         let attributes = self.attributes.lock().clone();
         if self.are_attributes_uncertain.load(Ordering::Relaxed) {
             let mut attributes_without_tags_or_grants = attributes.clone();
@@ -114,14 +114,14 @@ impl PinnedVersion {
             if let Some(object_acl) = &mut attributes_without_tags_or_grants.access {
                 object_acl.grants = None;
             }
-            if !self.is_allowed_with_attributes(backend, attributes_without_tags_or_grants) {
+            if !self.is_authorized_with_attributes(backend, attributes_without_tags_or_grants) {
                 return false;
             }
         }
-        self.is_allowed_with_attributes(backend, attributes)
+        self.is_authorized_with_attributes(backend, attributes)
     }
 
-    fn is_allowed_with_attributes(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
+    fn is_authorized_with_attributes(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
         let encryption = attributes.encryption.clone();
         let access_request = self.access_request.with_object_attributes(Some(attributes));
         // Compare bucket ids, because the bucket may have been deleted and recreated under the same
@@ -137,7 +137,7 @@ impl PinnedVersion {
     /// started before `stale_before`.
     pub fn needs_attribute_refresh(&self, config: &Config, stale_before: Instant) -> bool {
         let last_lookup_started_at = *self.last_lookup_started_at.lock();
-        last_lookup_started_at.is_some_and(|time| time < stale_before)
+        last_lookup_started_at.is_some_and(|started_at| started_at < stale_before)
             && self.access_request.needs_object_lookup(config)
     }
 
@@ -145,8 +145,8 @@ impl PinnedVersion {
     pub async fn refresh_attributes(&self, backend: &dyn Backend) -> Result<(), ReadError> {
         let (authorizer, started_at) = (LookupAuthorizer(&self.access_request), Instant::now());
         let version = Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id));
-        let lookup = backend.get(&authorizer, &self.key, version, ReadRange::Head);
-        match lookup.await {
+        let lookup_future = backend.get(&authorizer, &self.key, version, ReadRange::Head);
+        match lookup_future.await {
             Ok(object) if self.is_same_version(&object) => {
                 self.update_attributes_if_newer(object.attributes, started_at);
             }
@@ -175,7 +175,9 @@ impl PinnedVersion {
     ) {
         let mut last_lookup_started_at = self.last_lookup_started_at.lock();
         // A concurrent lookup that started later may have finished first.
-        if last_lookup_started_at.is_some_and(|time| time <= lookup_started_at) {
+        if last_lookup_started_at
+            .is_some_and(|previous_started_at| previous_started_at <= lookup_started_at)
+        {
             *last_lookup_started_at = Some(lookup_started_at);
             let mut attributes = self.attributes.lock();
             // Keep the original encryption parameters. The handle still reads the data that it
@@ -187,10 +189,12 @@ impl PinnedVersion {
 
     fn mark_deleted(&self, lookup_started_at: Instant) {
         let mut last_lookup_started_at = self.last_lookup_started_at.lock();
-        let age_max = FINAL_ATTRIBUTES_AGE_MAX.scaled();
+        let max_attribute_age = FINAL_ATTRIBUTES_AGE_MAX.scaled();
         if last_lookup_started_at
             .take()
-            .is_some_and(|time| time + age_max < lookup_started_at)
+            .is_some_and(|previous_started_at| {
+                previous_started_at + max_attribute_age < lookup_started_at
+            })
         {
             self.are_attributes_uncertain.store(true, Ordering::Relaxed);
         }
@@ -204,7 +208,7 @@ impl PinnedVersion {
     ) -> Result<ReadOutcome, OpError> {
         if matches!(request.range, ReadRange::Part(_)) {
             let message = "An object handle cannot be read by part number. Use a byte range.";
-            return Err(OpError::Invalid(message.to_owned()));
+            return Err(OpError::InvalidRequest(message.to_owned()));
         }
         let requested_range = if request.if_range_matches(&self.manifest) {
             request.range
@@ -213,7 +217,7 @@ impl PinnedVersion {
         };
         let size = self.manifest.size;
         let range = requested_range
-            .resolve(size)
+            .to_byte_range(size)
             .ok_or(ReadError::InvalidRange { size })?;
         let (body, transports) = self.body.read(range);
         let mut object = OpenObject {
@@ -227,20 +231,20 @@ impl PinnedVersion {
         };
         let customer_key = request.customer_key.as_ref();
         if customer_key.is_some() || needs_customer_key(&object.attributes) {
-            let scope = ReadScope::Bytes;
+            let read_scope = ReadScope::Data;
             unlock_for_read(
                 backend,
                 &self.access_request,
                 &mut object,
                 customer_key,
-                scope,
+                read_scope,
             )
             .await?;
         }
         Ok(if request.check_not_modified(&self.manifest)? {
             let metadata = ObjectMetadata::from_open_object(object);
             ReadOutcome::NotModified(
-                metadata.filter_for_requester(&self.access_request, &backend.config()),
+                metadata.redact_for_requester(&self.access_request, &backend.config()),
             )
         } else {
             ReadOutcome::Open(requested_range, object)
@@ -263,14 +267,14 @@ pub async fn refresh_attributes_in_batches(
     let mut versions_needing_own_lookup: Vec<&PinnedVersion> = Vec::new();
     for batch in batches {
         let (authorizer, started_at) = (LookupAuthorizer(&batch[0].access_request), Instant::now());
-        let mut reads = Vec::with_capacity(batch.len());
+        let mut keys_and_ranges = Vec::with_capacity(batch.len());
         for version in batch {
-            reads.push((&version.key, ReadRange::Head));
+            keys_and_ranges.push((&version.key, ReadRange::Head));
         }
-        let Ok(lookup) = backend.look_up_many(&authorizer, &reads).await else {
+        let Ok(lookup) = backend.look_up_many(&authorizer, &keys_and_ranges).await else {
             continue;
         };
-        for (&version, result) in batch.iter().zip(lookup.objects) {
+        for (&version, result) in batch.iter().zip(lookup.open_results) {
             match result {
                 Some(Ok(object)) if version.is_same_version(&object) => {
                     version.update_attributes_if_newer(object.attributes, started_at);

@@ -5,7 +5,7 @@
 //! unmodified object therefore yields 304 even if the range is invalid.
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
-use crate::conditions::{Conditions, IfRange, PreconditionOutcome};
+use crate::conditions::{IfRange, PreconditionOutcome, ReadConditions};
 use crate::encryption::{ReadScope, unlock_for_read};
 use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{
@@ -25,7 +25,7 @@ pub struct ReadRequest {
     /// `None` for the current version.
     pub version: Option<VersionRef>,
     pub range: ReadRange,
-    pub conditions: Conditions,
+    pub conditions: ReadConditions,
     pub if_range: Option<IfRange>,
     /// The SSE-C key.
     pub customer_key: Option<CustomerKey>,
@@ -51,7 +51,7 @@ pub struct ObjectMetadata {
 
 impl ObjectMetadata {
     /// Removes the attributes that the requester may not see.
-    pub fn filter_for_requester(self, access_request: &AccessRequest, config: &Config) -> Self {
+    pub fn redact_for_requester(self, access_request: &AccessRequest, config: &Config) -> Self {
         Self {
             attributes: access_request
                 .visible_attributes(config, &self.attributes)
@@ -114,21 +114,28 @@ impl ReadRequest {
         key: &ObjectKey,
         (requested_range, fallback_range): (ReadRange, ReadRange),
     ) -> Result<ReadOutcome, OpError> {
-        let scope = match fallback_range {
+        let read_scope = match fallback_range {
             ReadRange::Head if self.wants_checksums => ReadScope::Checksums,
             ReadRange::Head => ReadScope::Metadata,
-            _ => ReadScope::Bytes,
+            _ => ReadScope::Data,
         };
         let customer_key = self.customer_key.as_ref();
         let not_modified_outcome = |object| {
             ReadOutcome::NotModified(
                 ObjectMetadata::from_open_object(object)
-                    .filter_for_requester(access_request, &backend.config()),
+                    .redact_for_requester(access_request, &backend.config()),
             )
         };
         match open(backend, access_request, key, self.version, requested_range).await {
             Ok(mut object) => {
-                unlock_for_read(backend, access_request, &mut object, customer_key, scope).await?;
+                unlock_for_read(
+                    backend,
+                    access_request,
+                    &mut object,
+                    customer_key,
+                    read_scope,
+                )
+                .await?;
                 if self.check_not_modified(&object.manifest)? {
                     return Ok(not_modified_outcome(object));
                 }
@@ -157,7 +164,14 @@ impl ReadRequest {
             Err(error) => return Err(error.into()),
         }
         let mut object = open(backend, access_request, key, self.version, fallback_range).await?;
-        unlock_for_read(backend, access_request, &mut object, customer_key, scope).await?;
+        unlock_for_read(
+            backend,
+            access_request,
+            &mut object,
+            customer_key,
+            read_scope,
+        )
+        .await?;
         if self.check_not_modified(&object.manifest)? {
             return Ok(not_modified_outcome(object));
         }
@@ -317,7 +331,7 @@ pub(super) fn must_hide_absence(
     key: &ObjectKey,
     error: &ReadError,
 ) -> bool {
-    let action = match error {
+    let list_action = match error {
         ReadError::NoSuchKey
         | ReadError::DeleteMarker {
             has_version_id: false,
@@ -333,8 +347,8 @@ pub(super) fn must_hide_absence(
     // The requester may learn that the key is missing in two cases: it may list the whole bucket,
     // or it may list with this key as the prefix.
     let bucket_list_request = access_request
-        .for_actions(&[action], None)
-        .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
+        .for_actions(&[list_action], None)
+        .with_replaced_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
     let prefix_list_request = bucket_list_request
         .with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
     let config = backend.config();
@@ -376,9 +390,9 @@ pub async fn list_parts(
         IndexQuery::ObjectParts {
             bucket,
             key,
-            version: manifest_version,
+            version_command_id: manifest_version,
             version_id,
-            after: part_number_marker,
+            after_part_number: part_number_marker,
             limit,
         }
     };

@@ -56,7 +56,7 @@ impl Rejection {
         self.retry
     }
     /// Returns the HTTP status, or `None` to use S3's standard status for the error code.
-    pub fn status(&self) -> Option<u16> {
+    pub fn status_override(&self) -> Option<u16> {
         self.status_override
     }
     /// Returns extra HTTP response headers.
@@ -79,16 +79,16 @@ impl Rejection {
 }
 
 impl From<Rejection> for native::Refusal {
-    fn from(error: Rejection) -> Self {
-        let mut message = error.message.into_owned();
+    fn from(rejection: Rejection) -> Self {
+        let mut message = rejection.message.into_owned();
         let truncated_len = (0..=NATIVE_MESSAGE_BYTES_MAX.min(message.len()))
             .rev()
             .find(|offset| message.is_char_boundary(*offset));
         message.truncate(truncated_len.unwrap_or(0));
         Self {
-            code: error.code.into_owned(),
+            code: rejection.code.into_owned(),
             message,
-            retry: error.retry,
+            retry: rejection.retry,
         }
     }
 }
@@ -114,11 +114,11 @@ fn service_unavailable(reason: &str) -> Rejection {
 
 /// Returns the `SlowDown` error for a gateway that is short of memory.
 pub fn slow_down() -> Rejection {
-    overloaded("too many requests are waiting for memory")
+    slow_down_with_reason("too many requests are waiting for memory")
 }
 
 /// Returns a `SlowDown` error. `reason` says what the gateway is short of.
-pub fn overloaded(reason: &str) -> Rejection {
+pub fn slow_down_with_reason(reason: &str) -> Rejection {
     rejection(
         "SlowDown",
         format!("The gateway is overloaded: {reason}. Please reduce your request rate."),
@@ -147,7 +147,7 @@ fn delete_marker_error(
     modified_ms: u64,
     request_has_version_id: bool,
 ) -> Rejection {
-    let error = if request_has_version_id {
+    let base_rejection = if request_has_version_id {
         let message = "The specified method is not allowed against this resource: the version is a delete \
              marker.";
         rejection("MethodNotAllowed", message)
@@ -156,7 +156,7 @@ fn delete_marker_error(
     } else {
         no_such_key()
     };
-    error
+    base_rejection
         .with_header("x-amz-delete-marker", "true")
         .with_header("x-amz-version-id", &version_id.to_string())
 }
@@ -290,8 +290,8 @@ impl From<WriteError> for Rejection {
                 rejection_with_status("InsufficientStorage", 507, message)
             }
             WriteError::Overloaded => slow_down(),
-            WriteError::Unavailable(_)
-            | WriteError::Metadata(_)
+            WriteError::DisksUnavailable(_)
+            | WriteError::MetadataUnavailable(_)
             | WriteError::EncryptionChanged => service_unavailable(&error.to_string()),
             WriteError::OutcomeUnknown => outcome_unknown(),
         }
@@ -319,7 +319,7 @@ impl From<ReadError> for Rejection {
                 "The requested partnumber is not satisfiable",
             ),
             ReadError::Overloaded => slow_down(),
-            ReadError::Unavailable(_) | ReadError::Metadata(_) => {
+            ReadError::ShardsUnavailable(_) | ReadError::MetadataUnavailable(_) => {
                 service_unavailable(&error.to_string())
             }
             ReadError::Undecryptable(_) => rejection("InternalError", error.to_string()),
@@ -381,7 +381,7 @@ impl From<OpError> for Rejection {
             OpError::Read(error) => error.into(),
             OpError::Write(error) => error.into(),
             OpError::Cluster(error) => error.into(),
-            OpError::Key(error) => error.into(),
+            OpError::EncryptionKey(error) => error.into(),
             OpError::BucketNotEmpty => bucket_not_empty(),
             OpError::BucketClosing => {
                 let message = "The bucket is being deleted. Please try again.";
@@ -416,14 +416,14 @@ impl From<OpError> for Rejection {
                 );
                 rejection("EntityTooSmall", message)
             }
-            OpError::TooLarge => rejection(
+            OpError::ObjectTooLarge => rejection(
                 "EntityTooLarge",
                 "The object would exceed the maximum allowed size.",
             ),
             OpError::ChecksumMismatch(checksum_name) => {
                 SourceError::ChecksumMismatch(checksum_name).into()
             }
-            OpError::Invalid(reason) => rejection("InvalidRequest", reason),
+            OpError::InvalidRequest(reason) => rejection("InvalidRequest", reason),
             OpError::InsufficientFeatureLevel(reason) => rejection("NotImplemented", reason),
             OpError::Metadata(reason) => {
                 service_unavailable(&format!("The metadata service is unavailable: {reason}"))

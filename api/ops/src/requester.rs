@@ -20,9 +20,9 @@ mod trail;
 pub use access_request::{AccessRequest, LookupAuthorizer};
 pub use bucket_policies::{PUBLIC_ACCESS_DOCUMENT, PublicAccessBlock};
 pub use log_delivery::LogDeliveryDecision;
-pub use probe::Probe;
+pub use probe::PermissionProbe;
 pub use stored_policy::{POLICY_DOCUMENT, StoredPolicy};
-pub use trail::{AuditTrail, Entry, Verdict};
+pub use trail::{AuditEntry, AuditTrail, Verdict};
 
 use crate::condition_keys::ConditionKeyValue;
 use crate::dates::iso_date;
@@ -32,15 +32,15 @@ use crate::transfer::AccessError;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
-    ACCOUNT_ID, ApplicablePolicies, Context, Credential, Decision, Directory, Identity, Principal,
-    Request, Session, decide,
+    ACCOUNT_ID, ApplicablePolicies, ConditionContext, Credential, Decision, Directory, Identity,
+    Principal, Request, Session, authorize_request,
 };
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
 
 /// Supplies a request's IAM condition keys. Called only if there are policies to evaluate.
-pub trait ConditionSource: Send + Sync {
-    fn add_to_context(&self, context: &mut Context);
+pub trait ConditionKeySource: Send + Sync {
+    fn add_to_context(&self, context: &mut ConditionContext);
 }
 
 /// An authenticated or anonymous requester.
@@ -59,7 +59,7 @@ pub struct Requester {
 /// A request's connection details and audit trail.
 #[derive(Clone)]
 pub struct RequestContext {
-    pub address: Option<IpAddr>,
+    pub client_ip: Option<IpAddr>,
     /// Whether the client used TLS.
     pub is_tls: bool,
     /// The TLS version of the connection to this gateway, such as `1.3`.
@@ -67,21 +67,21 @@ pub struct RequestContext {
     /// The region of this gateway.
     pub region: Option<Arc<str>>,
     pub request_id: Arc<str>,
-    condition_source: Arc<OnceLock<Box<dyn ConditionSource>>>,
-    trail: Arc<AuditTrail>,
+    condition_key_source: Arc<OnceLock<Box<dyn ConditionKeySource>>>,
+    audit_trail: Arc<AuditTrail>,
 }
 
 impl RequestContext {
     pub fn new(client_ip: Option<IpAddr>, request_id: &str) -> Self {
         let request_id = request_id.into();
         Self {
-            address: client_ip,
+            client_ip,
             is_tls: false,
             tls_version: None,
             region: None,
             request_id,
-            condition_source: Arc::default(),
-            trail: Arc::default(),
+            condition_key_source: Arc::default(),
+            audit_trail: Arc::default(),
         }
     }
 
@@ -91,7 +91,11 @@ impl RequestContext {
 
     /// Sets the gateway's region and the connection's TLS version. `tls_version` has the form
     /// `TLSv1.3`, and is ignored unless `is_tls` is already set.
-    pub fn with_endpoint(self, region: &str, tls_version: Option<&'static str>) -> Self {
+    pub fn with_region_and_tls_version(
+        self,
+        region: &str,
+        tls_version: Option<&'static str>,
+    ) -> Self {
         let tls_version = tls_version
             .and_then(|version| version.strip_prefix("TLSv"))
             .filter(|_| self.is_tls);
@@ -103,29 +107,34 @@ impl RequestContext {
     }
 
     /// Sets the source of the request's condition keys. Later calls are ignored.
-    pub fn set_condition_source(&self, condition_source: impl ConditionSource + 'static) {
-        let _ = self.condition_source.set(Box::new(condition_source));
+    pub fn set_condition_key_source(
+        &self,
+        condition_key_source: impl ConditionKeySource + 'static,
+    ) {
+        let _ = self
+            .condition_key_source
+            .set(Box::new(condition_key_source));
     }
 
     /// Records an authorization decision for the audit log.
     pub fn record_verdict(&self, verdict: Verdict) {
-        self.trail.record_verdict(verdict);
+        self.audit_trail.record_verdict(verdict);
     }
 
     /// Returns the first authorization decision made for the request, if any.
     pub fn first_verdict(&self) -> Option<Verdict> {
-        self.trail.first_entry().map(|entry| entry.verdict)
+        self.audit_trail.first_entry().map(|entry| entry.verdict)
     }
 
     /// Returns all authorization decisions made for the request so far.
-    pub fn trail(&self) -> &AuditTrail {
-        &self.trail
+    pub fn audit_trail(&self) -> &AuditTrail {
+        &self.audit_trail
     }
 
     /// Returns a copy whose decisions do not reach the audit log.
     fn unaudited(&self) -> Self {
         Self {
-            trail: Arc::default(),
+            audit_trail: Arc::default(),
             ..self.clone()
         }
     }
@@ -133,7 +142,8 @@ impl RequestContext {
     /// Whether the audit trail already contains this decision. Duplicates are common, because a
     /// request is authorized again whenever the cluster configuration changes.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
-        self.trail.contains(action, resource, decision)
+        self.audit_trail
+            .contains_decision(action, resource, decision)
     }
 }
 
@@ -141,7 +151,7 @@ impl RequestContext {
 /// incrementally: the directory of an earlier configuration is updated with the users and IAM
 /// documents that have changed since.
 pub fn iam_directory(config: &Config) -> Arc<Directory> {
-    config.derive(|previous_directory: &Arc<Directory>, previous_config| {
+    config.get_or_derive(|previous_directory: &Arc<Directory>, previous_config| {
         let changed_access_keys = previous_config.users.diff(&config.users);
         let mut changed_access_keys = changed_access_keys
             .map(|(access_key, _, user)| (access_key.as_str(), user.map(to_credential)))
@@ -182,7 +192,7 @@ static ANONYMOUS_IDENTITY: LazyLock<Arc<Identity>> = LazyLock::new(|| {
         identity_policies: Vec::new(),
         permissions_boundary: None,
         session_policies: Vec::new(),
-        owner: None,
+        canonical_id: None,
     })
 });
 
@@ -297,9 +307,9 @@ impl Requester {
     }
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets. Returns the
-    /// requester's identity. An identity that can own buckets (`Identity::owner` is set) is allowed
+    /// requester's identity. An identity that can own buckets (`Identity::canonical_id` is set) is allowed
     /// unless a policy denies the action.
-    pub fn authorize(
+    pub fn authorize_account_action(
         &self,
         config: &Config,
         action: &str,
@@ -307,8 +317,8 @@ impl Requester {
     ) -> Result<Arc<Identity>, AccessError> {
         let identity = self.identity(config)?;
         let policies = ApplicablePolicies {
-            is_bucket_owner: identity.owner.is_some(),
-            ..identity_policies(&identity)
+            is_bucket_owner: identity.canonical_id.is_some(),
+            ..applicable_identity_policies(&identity)
         };
         let build_context = || Arc::new(self.condition_context(config, &identity));
         let is_allowed = self.evaluate_and_record(
@@ -341,7 +351,7 @@ impl Requester {
             resource: resource_arn,
         };
         if unaudited_requester.evaluate_and_record(
-            &identity_policies(&identity),
+            &applicable_identity_policies(&identity),
             &identity,
             action_on_resource,
             build_context,
@@ -364,11 +374,11 @@ impl Requester {
         policies: &ApplicablePolicies<'_>,
         identity: &Identity,
         ActionOnResource { action, resource }: ActionOnResource<'_>,
-        build_context: impl FnOnce() -> Arc<Context>,
+        build_context: impl FnOnce() -> Arc<ConditionContext>,
     ) -> bool {
-        static EMPTY_CONTEXT: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
+        static EMPTY_CONTEXT: LazyLock<Arc<ConditionContext>> = LazyLock::new(Arc::default);
         let has_policies = !policies.identity_policies.is_empty()
-            || !policies.session.is_empty()
+            || !policies.session_policies.is_empty()
             || policies.permissions_boundary.is_some()
             || policies.resource_policy.is_some();
         let context = if has_policies {
@@ -377,7 +387,7 @@ impl Requester {
             EMPTY_CONTEXT.clone()
         };
         let principal = &identity.principal;
-        let decision = decide(
+        let decision = authorize_request(
             policies,
             &Request {
                 principal,
@@ -405,7 +415,7 @@ impl Requester {
             request_context.record_verdict(Verdict {
                 principal_arn: identity.principal.arn.clone(),
                 action: action.to_owned(),
-                resource: resource.to_owned(),
+                resource_arn: resource.to_owned(),
                 decision,
             });
         }
@@ -414,7 +424,11 @@ impl Requester {
 
     /// Builds the condition keys that do not depend on the action. Keys that describe the principal
     /// are added later, during policy evaluation.
-    pub(crate) fn condition_context(&self, config: &Config, identity: &Identity) -> Context {
+    pub(crate) fn condition_context(
+        &self,
+        config: &Config,
+        identity: &Identity,
+    ) -> ConditionContext {
         let mut context = base_context();
         if let Some(session) = &self.session {
             session
@@ -434,7 +448,7 @@ impl Requester {
             }
         }
         if let Some(request_context) = &self.request_context {
-            if let Some(client_ip) = request_context.address {
+            if let Some(client_ip) = request_context.client_ip {
                 context.add("aws:SourceIp", client_ip.to_canonical().to_string());
             }
             if let Some(version) = request_context.tls_version {
@@ -443,27 +457,27 @@ impl Requester {
             if let Some(region) = &request_context.region {
                 context.add("aws:RequestedRegion", &**region);
             }
-            if let Some(condition_source) = request_context.condition_source.get() {
-                condition_source.add_to_context(&mut context);
+            if let Some(condition_key_source) = request_context.condition_key_source.get() {
+                condition_key_source.add_to_context(&mut context);
             }
         }
         self.extra_condition_keys
             .iter()
-            .for_each(|values| overwrite_condition_keys(&mut context, values));
+            .for_each(|condition_keys| overwrite_condition_keys(&mut context, condition_keys));
         context
     }
 }
 
 /// Returns a context with the condition keys that every S3 request has.
-fn base_context() -> Context {
-    let (mut context, now_ms) = (Context::default(), now_ms());
+fn base_context() -> ConditionContext {
+    let (mut context, now_ms) = (ConditionContext::default(), now_ms());
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());
     context.add("s3:ResourceAccount", ACCOUNT_ID);
     context
 }
 
-fn overwrite_condition_keys(context: &mut Context, condition_keys: &[ConditionKeyValue]) {
+fn overwrite_condition_keys(context: &mut ConditionContext, condition_keys: &[ConditionKeyValue]) {
     condition_keys
         .iter()
         .for_each(|(key, _)| context.remove(key));
@@ -473,11 +487,11 @@ fn overwrite_condition_keys(context: &mut Context, condition_keys: &[ConditionKe
 }
 
 /// Returns the identity's policies, permissions boundary and session policies.
-fn identity_policies(identity: &Identity) -> ApplicablePolicies<'_> {
+fn applicable_identity_policies(identity: &Identity) -> ApplicablePolicies<'_> {
     ApplicablePolicies {
         identity_policies: &identity.identity_policies,
         permissions_boundary: identity.permissions_boundary.as_deref(),
-        session: &identity.session_policies,
+        session_policies: &identity.session_policies,
         ..ApplicablePolicies::default()
     }
 }
@@ -491,13 +505,13 @@ mod tests {
 
     fn config() -> Config {
         let mut config = Config::default();
-        for (access_key, root) in [("alice", false), ("bob", false), ("root", true)] {
+        for (access_key, is_root) in [("alice", false), ("bob", false), ("root", true)] {
             let user = User {
                 access_key: access_key.into(),
                 secret_key: format!("secret-{access_key}"),
                 display_name: access_key.into(),
                 enabled: true,
-                root,
+                root: is_root,
             };
             config.users.insert(access_key.into(), user);
         }
@@ -515,11 +529,11 @@ mod tests {
 
     fn access_request(
         access_key: &str,
-        bucket: &str,
+        bucket_name: &str,
         expected_owner: Option<&str>,
     ) -> AccessRequest {
         Requester::new(access_key, &format!("secret-{access_key}"))
-            .access_request(BucketName::new(bucket).unwrap(), expected_owner)
+            .access_request(BucketName::new(bucket_name).unwrap(), expected_owner)
     }
 
     #[test]
@@ -559,23 +573,23 @@ mod tests {
     }
 
     #[test]
-    fn failure_is_audited_under_the_requested_key() {
+    fn failure_is_audited_under_the_requested_object() {
         let config = config();
         let decision_recorded_for_failure =
             |earlier_checks: &[(&str, &'static str, Option<&str>)]| {
                 let context = RequestContext::new(None, "id");
-                let make_request = |user: &str, action: &'static str, key: Option<&str>| {
-                    access_request(user, "photos", None)
+                let make_request = |access_key: &str, action: &'static str, key: Option<&str>| {
+                    access_request(access_key, "photos", None)
                         .with_request_context(Some(&context))
                         .for_actions(&[action], key)
                 };
-                for &(user, action, key) in earlier_checks {
-                    let _ = make_request(user, action, key).check(&config);
+                for &(access_key, action, key) in earlier_checks {
+                    let _ = make_request(access_key, action, key).check(&config);
                 }
                 make_request("alice", "s3:GetObject", Some("key")).record_failure("AccessDenied");
-                let entry = context.trail().first_entry().unwrap();
-                assert_eq!(entry.verdict.resource, "arn:aws:s3:::photos/key");
-                assert_eq!(entry.error.as_deref(), Some("AccessDenied"));
+                let entry = context.audit_trail().first_entry().unwrap();
+                assert_eq!(entry.verdict.resource_arn, "arn:aws:s3:::photos/key");
+                assert_eq!(entry.error_code.as_deref(), Some("AccessDenied"));
                 entry.verdict.decision
             };
         let allowed_read = ("alice", "s3:GetObject", Some("key"));

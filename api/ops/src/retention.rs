@@ -43,7 +43,7 @@ pub async fn require_object_lock(
     {
         return Ok(());
     }
-    Err(OpError::Invalid(
+    Err(OpError::InvalidRequest(
         "Bucket is missing Object Lock Configuration".to_owned(),
     ))
 }
@@ -53,7 +53,7 @@ pub async fn require_object_lock(
 /// The bypass applies only if the requester asked for it and has the bypass permission. Otherwise
 /// the request proceeds without it. If the bypass applies, the returned request requires that
 /// permission. It therefore fails if the permission is revoked before the change is committed.
-pub fn with_governance_bypass(
+pub fn resolve_governance_bypass(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     is_bypass_requested: bool,
@@ -70,19 +70,20 @@ pub async fn set_retention(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    mut version: Option<VersionRef>,
+    mut version_ref: Option<VersionRef>,
     retention: Option<Retention>,
     is_bypass_requested: bool,
 ) -> Result<(), OpError> {
     let (access_request, bypass_governance) =
-        with_governance_bypass(backend, access_request, is_bypass_requested);
+        resolve_governance_bypass(backend, access_request, is_bypass_requested);
     // S3 requires the bypass permission to change GOVERNANCE to COMPLIANCE, because that change
     // rules out any later bypass. The metadata service accepts any change to a stricter retention,
     // so the gateway must do this check.
     if !bypass_governance
         && retention.is_some_and(|new_retention| new_retention.mode == RetentionMode::Compliance)
     {
-        let object = reading::open(backend, &access_request, key, version, ReadRange::Head).await?;
+        let object =
+            reading::open(backend, &access_request, key, version_ref, ReadRange::Head).await?;
         let is_active_governance = |old_retention: Retention| {
             old_retention.mode == RetentionMode::Governance && old_retention.until_ms > now_ms()
         };
@@ -94,17 +95,17 @@ pub async fn set_retention(
             return Err(OpError::Locked);
         }
         // Refer to the checked version by id, in case a PUT adds a newer version meanwhile.
-        version = Some(VersionRef::Id(object.attributes.id));
+        version_ref = Some(VersionRef::Id(object.attributes.id));
     }
     let change = AttributeChange::Retention {
         retention,
         bypass_governance,
     };
     let try_change =
-        || amend::change_attributes(backend, &access_request, key, version, change.clone());
+        || amend::change_attributes(backend, &access_request, key, version_ref, change.clone());
     match try_change().await {
         Err(OpError::Locked)
-            if wait_if_retention_just_expired(backend, &access_request, key, version).await =>
+            if wait_if_retention_just_expired(backend, &access_request, key, version_ref).await =>
         {
             try_change().await.map(drop)
         }
@@ -121,11 +122,11 @@ pub(super) async fn wait_if_retention_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    version: Option<VersionRef>,
+    version_ref: Option<VersionRef>,
 ) -> bool {
     let lookup_authorizer = LookupAuthorizer(access_request);
     let object = backend
-        .get(&lookup_authorizer, key, version, ReadRange::Head)
+        .get(&lookup_authorizer, key, version_ref, ReadRange::Head)
         .await;
     let retention = object.ok().and_then(|object| object.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {

@@ -38,7 +38,7 @@ pub const TOKEN_BYTES_MAX: usize = 7168;
 /// be decrypted but is slightly ahead, this gateway may not have seen the new session secret yet.
 /// No gateway lags by this many versions, so a token that is further ahead is invalid.
 const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
-const TOKEN_FORMAT: u8 = 1;
+const TOKEN_FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 9;
 const NONCE_BYTES: usize = 24;
 const AUTH_TAG_BYTES: usize = 16;
@@ -46,7 +46,7 @@ const TOKEN_KEY_KDF_CONTEXT: &str = "tenfour 2026 session tokens v1";
 const SECRET_KEY_KDF_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
 const DIGEST_KEY_KDF_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
 /// Length of the digest of a user's secret key. The digest is 24 characters in base64.
-const DIGEST_BYTES: usize = 18;
+const USER_SECRET_DIGEST_BYTES: usize = 18;
 /// Length of a session's secret key. The key is 40 characters in base64, like Amazon's secret keys.
 const SECRET_KEY_BYTES: usize = 30;
 
@@ -118,14 +118,15 @@ pub fn verify_token(
         .then(|| URL_SAFE_NO_PAD.decode(token).ok())
         .flatten();
     let sealed_token = sealed_token.ok_or(TokenError::Invalid)?;
-    let Some(session) = session_keyring(config).and_then(|keyring| keyring.decrypt(&sealed_token))
+    let Some(session) =
+        session_keyring(config).and_then(|keyring| keyring.decrypt_token(&sealed_token))
     else {
-        let config_version = sealed_token
+        let token_config_version = sealed_token
             .get(1..HEADER_BYTES)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_le_bytes);
         let versions_ahead =
-            config_version.and_then(|version| version.checked_sub(config.version.0));
+            token_config_version.and_then(|version| version.checked_sub(config.version.0));
         let is_newer_than_config = versions_ahead
             .is_some_and(|versions_ahead| (1..CONFIG_VERSIONS_AHEAD_MAX).contains(&versions_ahead));
         return Err(if is_newer_than_config {
@@ -149,7 +150,7 @@ pub fn verify_token(
 /// request.
 pub fn is_session_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keyring) = session_keyring(config)
-        .filter(|keyring| keyring.secret_key(&session.access_key) == secret_key)
+        .filter(|keyring| keyring.derive_secret_key(&session.access_key) == secret_key)
     else {
         return false;
     };
@@ -184,10 +185,10 @@ impl SessionKeyring {
     /// the secret key revokes them.
     pub fn digest_user_secret(&self, secret_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.digest_key, secret_key.as_bytes());
-        URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..DIGEST_BYTES])
+        URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..USER_SECRET_DIGEST_BYTES])
     }
 
-    pub fn secret_key(&self, access_key: &str) -> String {
+    pub fn derive_secret_key(&self, access_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.secret_derivation_key, access_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
@@ -200,7 +201,7 @@ impl SessionKeyring {
         config: &Config,
         nonce: [u8; NONCE_BYTES],
     ) -> Option<String> {
-        let mut sealed_token = vec![TOKEN_FORMAT];
+        let mut sealed_token = vec![TOKEN_FORMAT_VERSION];
         sealed_token.extend_from_slice(&config.version.0.to_le_bytes());
         let header = sealed_token.clone();
         let mut payload = serde_json::to_vec(session).ok()?;
@@ -214,7 +215,7 @@ impl SessionKeyring {
         Some(URL_SAFE_NO_PAD.encode(sealed_token)).filter(|token| token.len() <= TOKEN_BYTES_MAX)
     }
 
-    fn decrypt(&self, sealed_token: &[u8]) -> Option<Session> {
+    fn decrypt_token(&self, sealed_token: &[u8]) -> Option<Session> {
         let (header, rest) = sealed_token.split_first_chunk::<HEADER_BYTES>()?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>()?;
         let (payload, tag) = rest.split_last_chunk::<AUTH_TAG_BYTES>()?;
@@ -225,7 +226,7 @@ impl SessionKeyring {
             .ok()?;
         serde_json::from_slice(&payload)
             .ok()
-            .filter(|_| header[0] == TOKEN_FORMAT)
+            .filter(|_| header[0] == TOKEN_FORMAT_VERSION)
     }
 }
 
@@ -415,8 +416,11 @@ mod tests {
             ),
             Err(TokenError::NewerThanConfig)
         );
-        let session_secret_key =
-            |config: &Config, access_key| session_keyring(config).unwrap().secret_key(access_key);
+        let session_secret_key = |config: &Config, access_key| {
+            session_keyring(config)
+                .unwrap()
+                .derive_secret_key(access_key)
+        };
         assert_eq!(session_secret_key(&old_config, "ASIAEXAMPLE").len(), 40);
         assert_ne!(
             session_secret_key(&old_config, "ASIAEXAMPLE"),
@@ -441,7 +445,7 @@ mod tests {
                 subject,
                 ..sample_session()
             },
-            keyring.secret_key("ASIAEXAMPLE"),
+            keyring.derive_secret_key("ASIAEXAMPLE"),
         );
         let mut is_valid_with_user_secret = |secret_key: &str| {
             let user = User {

@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Attributes;
 
 /// Name of the bucket settings document that holds the bucket's ACL grants. The grants are stored
-/// in the format of [`Acl::to_text`].
+/// in the format of [`Acl::encode_grants`].
 pub const ACL_DOCUMENT: &str = "acl";
 /// Name of the bucket settings document that holds the [`Ownership`] setting.
 pub const OWNERSHIP_DOCUMENT: &str = "ownershipControls";
@@ -39,12 +39,12 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
             .documents
             .get(ACL_DOCUMENT)
             .filter(|_| are_enabled(settings));
-        Acl::from_text(&bucket.owner, text.map(String::as_str))
+        Acl::from_encoded_grants(&bucket.owner, text.map(String::as_str))
     };
     let cached_acl = settings.parsed_cache.get_or_init(parse_acl);
     // The cached ACL may name the bucket's previous owner. When a user is deleted, root takes over
     // its buckets, but their settings and this cache do not change.
-    if cached_acl.owner == bucket.owner {
+    if cached_acl.owner_id == bucket.owner {
         cached_acl
     } else {
         Arc::new(parse_acl())
@@ -56,7 +56,7 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
     if !are_enabled(settings) {
         return Acl::private(&bucket.owner);
     }
-    Acl::from_text(
+    Acl::from_encoded_grants(
         attributes.owner().unwrap_or(&bucket.owner),
         attributes.grants(),
     )
@@ -74,17 +74,17 @@ pub fn find_grant(
         return None;
     }
     let ignores_public_acls = ignores_public_acls();
-    let principal_and_owner_id = (&identity.principal, identity.owner.as_deref());
+    let principal_and_canonical_id = (&identity.principal, identity.canonical_id.as_deref());
     let bucket_grant = bucket_acl(bucket, settings).allow_reason(
         AclResource::Bucket,
-        principal_and_owner_id,
+        principal_and_canonical_id,
         action,
         ignores_public_acls,
     );
     bucket_grant.or_else(|| {
         object_acl(bucket, settings, object_attributes?).allow_reason(
             AclResource::Object,
-            principal_and_owner_id,
+            principal_and_canonical_id,
             action,
             ignores_public_acls,
         )
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn acls_are_disabled_by_default() {
-        for (ownership, is_enabled) in [
+        for (ownership_name, is_enabled) in [
             (None, false),
             (Some("BucketOwnerEnforced"), false),
             (Some("<odd/>"), false),
@@ -149,25 +149,28 @@ mod tests {
             (Some(""), true),
         ] {
             assert_eq!(
-                are_enabled(&settings_with_ownership(ownership)),
+                are_enabled(&settings_with_ownership(ownership_name)),
                 is_enabled,
-                "{ownership:?}"
+                "{ownership_name:?}"
             );
         }
     }
 
     #[test]
     fn version_is_owned_by_writer_or_upload_initiator() {
-        let assigned_owner = |initial_owner: Option<&str>, writer, ownership| {
+        let assigned_owner = |initial_owner: Option<&str>, writer_id, ownership_name| {
             let mut attributes = Attributes::default();
             attributes.set_access(initial_owner.map(str::to_owned), Some("[]".into()));
             assign_owner(
                 &mut attributes,
                 &test_bucket(),
-                &settings_with_ownership(Some(ownership)),
-                writer,
+                &settings_with_ownership(Some(ownership_name)),
+                writer_id,
             );
-            assert_eq!(attributes.grants().is_some(), ownership == "ObjectWriter");
+            assert_eq!(
+                attributes.grants().is_some(),
+                ownership_name == "ObjectWriter"
+            );
             attributes.owner().map(str::to_owned)
         };
         assert_eq!(

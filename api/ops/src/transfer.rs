@@ -55,7 +55,7 @@ pub trait Authorize: Send + Sync {
 pub struct EventOrigin {
     /// The access key; empty for the cluster's internal requests.
     pub access_key: String,
-    pub address: String,
+    pub client_ip: String,
     pub request_id: String,
     /// The kind of event raised when the request stores an object.
     pub event_kind: EventKind,
@@ -96,7 +96,7 @@ impl AuthorizedBucket {
 
     /// Fills in `writer_id` if the bucket has ACLs enabled, and `event_origin` if it has a
     /// notification configuration.
-    pub fn for_request(mut self, authorizer: &dyn Authorize, config: &Config) -> Self {
+    pub fn with_requester_details(mut self, authorizer: &dyn Authorize, config: &Config) -> Self {
         self.writer_id = stored_acls::are_enabled(&self.settings)
             .then(|| authorizer.writer(config))
             .flatten()
@@ -121,23 +121,23 @@ impl AuthorizedBucket {
         let rule = rules.find_matching_rule(kind, key)?;
         let (target_name, _) = parse_event_target_arn(&rule.arn)?;
         let EventOrigin {
-            access_key: user,
-            address,
+            access_key,
+            client_ip,
             request_id,
             ..
         } = self.event_origin.as_deref().cloned().unwrap_or_default();
-        let (bucket, owner) = (self.name.to_string(), self.owner.clone());
-        let target = target_name.to_owned();
+        let (bucket_name, bucket_owner) = (self.name.to_string(), self.owner.clone());
+        let target_name = target_name.to_owned();
         Some(EventNotification {
             kind,
-            user,
-            address,
+            user: access_key,
+            client_address: client_ip,
             request_id,
             timestamp_ms,
-            bucket,
-            owner,
+            bucket_name,
+            bucket_owner,
             rule_id: rule.id.clone(),
-            target_name: target,
+            target_name,
         })
     }
 
@@ -156,7 +156,10 @@ impl AuthorizedBucket {
         mut attributes: Attributes,
         now_ms: u64,
     ) -> Option<NewVersion> {
-        let default_retention = self.settings.object_lock.and_then(|lock| lock.default);
+        let default_retention = self
+            .settings
+            .object_lock
+            .and_then(|lock| lock.default_retention);
         let default_retention = default_retention.filter(|_| attributes.retention.is_none());
         if let Some(default_retention) = default_retention {
             let until_ms =
@@ -217,18 +220,18 @@ pub enum AccessError {
 /// checksums that the client asked for. The MD5 is an exception. The PUT pipeline computes it,
 /// because hashing many objects in parallel is faster.
 #[async_trait::async_trait]
-pub trait Source: Send {
+pub trait ObjectSource: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
     /// Whether [`Source::size`] is exact. If not, `size` returns an upper bound at first, and the
     /// exact size by the time the last byte is read. If the body is empty, the size is exact once
-    /// [`Source::ready`] has returned.
+    /// [`Source::wait_for_data`] has returned.
     fn is_size_exact(&self) -> bool {
         true
     }
     /// Waits until the client has sent more data. Returns at once if the source cannot detect new
     /// data without reading it into a buffer. Cancel-safe.
-    async fn ready(&mut self) -> Result<(), SourceError> {
+    async fn wait_for_data(&mut self) -> Result<(), SourceError> {
         Ok(())
     }
     /// Reads at least one byte into the buffer, or returns 0 at the end of the body.
@@ -258,7 +261,7 @@ pub trait Source: Send {
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError>;
 }
 
-/// Digests that the consumer of a [`Source`] has computed.
+/// Digests that the consumer of a [`ObjectSource`] has computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ComputedDigests {
     pub etag: ETag,
@@ -313,9 +316,9 @@ pub enum WriteDestination {
     /// A part of an upload.
     Part {
         key: ObjectKey,
-        upload: UploadId,
+        upload_id: UploadId,
         /// 1 to 10,000.
-        number: u32,
+        part_number: u32,
     },
 }
 
@@ -330,7 +333,7 @@ impl WriteDestination {
 /// The result of a PUT. The object or part is durable and visible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutResult {
-    pub version: CommandId,
+    pub command_id: CommandId,
     /// The S3 version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
     pub summary: BodySummary,
@@ -359,7 +362,7 @@ pub enum ReadRange {
 impl ReadRange {
     /// Returns the half-open byte range within an object of this size, or `None` if it is
     /// unsatisfiable. Part boundaries are not known here, so a part resolves to the whole object.
-    pub fn resolve(self, size: u64) -> Option<(u64, u64)> {
+    pub fn to_byte_range(self, size: u64) -> Option<(u64, u64)> {
         match self {
             Self::Head | Self::All | Self::Part(_) => Some((0, size)),
             Self::From(start, end) => {
@@ -435,14 +438,17 @@ pub struct BatchLookup {
     pub config: Arc<Config>,
     /// One result per key, in request order. `None` if the key was not looked up, so the caller
     /// must read it separately.
-    pub objects: Vec<Option<Result<OpenObject, ReadError>>>,
+    pub open_results: Vec<Option<Result<OpenObject, ReadError>>>,
 }
 
 impl BatchLookup {
     /// Returns a lookup in which none of `key_count` keys was looked up.
     pub fn skipped(config: Arc<Config>, key_count: usize) -> Self {
-        let objects = (0..key_count).map(|_| None).collect();
-        Self { config, objects }
+        let open_results = (0..key_count).map(|_| None).collect();
+        Self {
+            config,
+            open_results,
+        }
     }
 }
 
@@ -452,7 +458,7 @@ pub trait BodyStream: Send {
     /// Supplies the data key of an encrypted object. Must be called before the first read.
     fn set_data_key(&mut self, _: DataKey) {}
     /// Lets a backend downcast a body to its concrete type in
-    /// [`Backend::prefetch`](crate::Backend::prefetch).
+    /// [`Backend::prefetch`](crate::Backend::prefetch_bodies).
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
         None
     }
@@ -460,12 +466,12 @@ pub trait BodyStream: Send {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
     /// Switches to a direct read. Must be called before the first read. Returns `false` if a direct
     /// read is not possible for this data or its storage nodes. If it returns `true`, the data must
-    /// be read with `next_direct`.
-    async fn start_direct(&mut self, _: ClientRoute) -> bool {
+    /// be read with `next_direct_stripe`.
+    async fn start_direct_read(&mut self, _: ClientRoute) -> bool {
         false
     }
     /// Returns the next stripe of a direct read, or `None` at the end.
-    async fn next_direct(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
+    async fn next_direct_stripe(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
         Ok(None)
     }
     /// Converts the body of a whole object into a [`PinnedBody`]. Nothing must have been read yet.
@@ -510,7 +516,7 @@ pub trait DirectStripe: Send + Sync {
 
     /// Reads adjacent chunks through the gateway, which reconstructs them if necessary. `range`
     /// holds offsets as in [`Chunk::offset`].
-    fn read(&self, range: std::ops::Range<u64>) -> Box<dyn BodyStream>;
+    fn read_through_gateway(&self, range: std::ops::Range<u64>) -> Box<dyn BodyStream>;
 }
 
 /// Why a write failed. Nothing became visible, except possibly after `OutcomeUnknown`.
@@ -541,7 +547,7 @@ pub enum WriteError {
     TooLarge,
     /// Not all 14 shards can be made durable at the moment.
     #[error("not enough disks are responding to store all 14 shards: {0}")]
-    Unavailable(String),
+    DisksUnavailable(String),
     /// Too many disks are full. The message lists them.
     #[error("{0}")]
     DisksFull(String),
@@ -550,7 +556,7 @@ pub enum WriteError {
     Overloaded,
     /// The metadata service is unreachable; nothing was committed.
     #[error("metadata service unavailable: {0}")]
-    Metadata(String),
+    MetadataUnavailable(String),
     /// The commit was sent but got no reply. The object is either complete or absent.
     #[error("the outcome of the write is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
@@ -581,13 +587,13 @@ pub enum ReadError {
     NoSuchPart,
     /// A stripe has fewer readable shards than it has data shards.
     #[error("too few shards are readable to reconstruct the object's data: {0}")]
-    Unavailable(String),
+    ShardsUnavailable(String),
     /// Too many requests are waiting for memory.
     #[error("the gateway is overloaded; try again")]
     Overloaded,
     /// The metadata service is unreachable.
     #[error("metadata service unavailable: {0}")]
-    Metadata(String),
+    MetadataUnavailable(String),
     /// The object cannot be decrypted. Not retryable.
     #[error("the object cannot be decrypted: {0}")]
     Undecryptable(&'static str),
@@ -599,17 +605,20 @@ mod tests {
 
     #[test]
     fn ranges_are_clamped_to_size() {
-        assert_eq!(ReadRange::All.resolve(10), Some((0, 10)));
-        assert_eq!(ReadRange::All.resolve(0), Some((0, 0)));
-        assert_eq!(ReadRange::From(3, Some(5)).resolve(10), Some((3, 5)));
-        assert_eq!(ReadRange::From(3, Some(500)).resolve(10), Some((3, 10)));
-        assert_eq!(ReadRange::From(9, None).resolve(10), Some((9, 10)));
-        assert_eq!(ReadRange::From(9, Some(3)).resolve(10), None);
-        assert_eq!(ReadRange::From(10, None).resolve(10), None);
-        assert_eq!(ReadRange::From(0, None).resolve(0), None);
-        assert_eq!(ReadRange::Suffix(3).resolve(10), Some((7, 10)));
-        assert_eq!(ReadRange::Suffix(30).resolve(10), Some((0, 10)));
-        assert_eq!(ReadRange::Suffix(0).resolve(10), None);
-        assert_eq!(ReadRange::Suffix(1).resolve(0), Some((0, 0)));
+        assert_eq!(ReadRange::All.to_byte_range(10), Some((0, 10)));
+        assert_eq!(ReadRange::All.to_byte_range(0), Some((0, 0)));
+        assert_eq!(ReadRange::From(3, Some(5)).to_byte_range(10), Some((3, 5)));
+        assert_eq!(
+            ReadRange::From(3, Some(500)).to_byte_range(10),
+            Some((3, 10))
+        );
+        assert_eq!(ReadRange::From(9, None).to_byte_range(10), Some((9, 10)));
+        assert_eq!(ReadRange::From(9, Some(3)).to_byte_range(10), None);
+        assert_eq!(ReadRange::From(10, None).to_byte_range(10), None);
+        assert_eq!(ReadRange::From(0, None).to_byte_range(0), None);
+        assert_eq!(ReadRange::Suffix(3).to_byte_range(10), Some((7, 10)));
+        assert_eq!(ReadRange::Suffix(30).to_byte_range(10), Some((0, 10)));
+        assert_eq!(ReadRange::Suffix(0).to_byte_range(10), None);
+        assert_eq!(ReadRange::Suffix(1).to_byte_range(0), Some((0, 0)));
     }
 }

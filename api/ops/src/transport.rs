@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_rdma::Provider;
 
 /// All transports, in display order.
-pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
+pub const ALL_PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// Flag for data served from the gateway's cache, without any shard transfer.
 const CACHE_FLAG: u8 = 1 << 7;
@@ -57,7 +57,7 @@ impl FromIterator<Provider> for TransportSet {
 /// Formats as a comma-separated list, such as `shm`, `verbs,tcp`, `cache` or `direct`.
 impl fmt::Display for TransportSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let providers = PROVIDERS
+        let providers = ALL_PROVIDERS
             .iter()
             .filter(|provider| self.0 & 1 << provider_bit_index(**provider) != 0);
         let cache_name = (self.0 & CACHE_FLAG != 0).then(|| "cache".to_owned());
@@ -79,12 +79,12 @@ pub struct TransportTraffic {
     /// Bytes written, including headers.
     pub stored_bytes: AtomicU64,
     /// Number of reads from nodes. Each covers a whole shard or a part of one.
-    pub fetched_shards: AtomicU64,
+    pub fetched_shard_count: AtomicU64,
     pub fetched_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-pub struct TrafficByTransport([TransportTraffic; PROVIDERS.len()]);
+pub struct TrafficByTransport([TransportTraffic; ALL_PROVIDERS.len()]);
 
 impl TrafficByTransport {
     pub fn get(&self, provider: Provider) -> &TransportTraffic {
@@ -108,7 +108,7 @@ impl TrafficByTransport {
     /// Counts a shard read from a node.
     pub fn record_fetch(&self, provider: Provider, bytes: usize) {
         let traffic = self.get(provider);
-        traffic.fetched_shards.fetch_add(1, Ordering::Relaxed);
+        traffic.fetched_shard_count.fetch_add(1, Ordering::Relaxed);
         traffic
             .fetched_bytes
             .fetch_add(bytes as u64, Ordering::Relaxed);

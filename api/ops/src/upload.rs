@@ -1,7 +1,7 @@
 //! Multipart uploads: create, list parts, complete and abort. The PUT pipeline stores the parts.
 
-use crate::checksum::{from_parts, multipart_etag, name};
-use crate::encryption::request_headers::KEY_ID_HEADER;
+use crate::checksum::{combine_part_checksums, multipart_etag, name};
+use crate::encryption::request_headers::KMS_KEY_ID_HEADER;
 use crate::encryption::{WriteEncryption, response_headers};
 use crate::identity::VersionIdentity;
 use crate::requester::{AccessRequest, LookupAuthorizer};
@@ -23,7 +23,7 @@ use tenfour_types::{
 
 /// The checksum setting for a multipart upload whose client specifies none: a full-object
 /// CRC-64/NVME. The tuple is `(algorithm, is_full_object)`.
-pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
+pub const DEFAULT_CHECKSUM_SETTING: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
 /// Number of parts fetched per query.
 const PARTS_PAGE_SIZE: u32 = 1000;
 
@@ -44,19 +44,19 @@ pub async fn create(
     // Record the initiator even if the bucket has ACLs disabled, because the initiator is allowed
     // to list the parts and abort the upload. It is stored as the future object's owner. With ACLs
     // disabled, that owner attribute is dropped when the upload completes.
-    let initiator = access_request
+    let initiator_id = access_request
         .writer(&backend.config())
         .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
-    let build_command = |bucket: &AuthorizedBucket, id: CommandId| {
-        *last_command_id.lock() = Some(id);
+    let build_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
+        *last_command_id.lock() = Some(command_id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
-        let non_owner_initiator = initiator
+        let non_owner_initiator_id = initiator_id
             .as_deref()
-            .filter(|initiator| *initiator != bucket.owner);
+            .filter(|initiator_id| *initiator_id != bucket.owner);
         attributes::set_owner_if_absent(
             &mut headers,
-            bucket.writer_id.as_deref().or(non_owner_initiator),
+            bucket.writer_id.as_deref().or(non_owner_initiator_id),
         );
         IndexCommand::CreateUpload {
             bucket: bucket.id,
@@ -86,15 +86,15 @@ pub async fn list_parts(
     backend: &dyn Backend,
     authorizer: &dyn Authorize,
     key: &ObjectKey,
-    upload_id: UploadId,
+    upload: UploadId,
     part_number_marker: u32,
     limit: u32,
 ) -> Result<UploadPartsPage, OpError> {
     let build_query = |bucket: &AuthorizedBucket| IndexQuery::Parts {
         bucket: bucket.id,
         key: key.clone(),
-        upload: upload_id,
-        after: part_number_marker,
+        upload,
+        after_part_number: part_number_marker,
         limit,
     };
     match backend
@@ -135,10 +135,12 @@ pub async fn with_upload_context(
     let upload_headers = parts_page
         .map(|page| page.upload.headers)
         .unwrap_or_default();
-    let encryption_headers =
-        response_headers::for_object(attributes::encryption(&upload_headers).as_ref(), None);
+    let encryption_headers = response_headers::for_object(
+        attributes::parse_encryption_header(&upload_headers).as_ref(),
+        None,
+    );
     let get_header = |name: &str| match attributes::kms_key_name(&upload_headers) {
-        Some(key_name) if name == KEY_ID_HEADER => Some(key_name),
+        Some(key_name) if name == KMS_KEY_ID_HEADER => Some(key_name),
         _ => encryption_headers
             .iter()
             .find(|(header_name, _)| *header_name == name)
@@ -146,12 +148,12 @@ pub async fn with_upload_context(
     };
     access_request
         .with_condition_keys(condition_keys::from_headers(get_header))
-        .with_upload_initiator(initiator_id(&upload_headers))
+        .with_upload_initiator(initiator_id_from_headers(&upload_headers))
 }
 
 /// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the
 /// bucket's owner.
-pub fn initiator_id(headers: &Headers) -> Option<String> {
+pub fn initiator_id_from_headers(headers: &Headers) -> Option<String> {
     attributes::split_attributes(headers.clone())
         .1
         .owner()
@@ -166,14 +168,14 @@ pub fn part_checksum_kind(
     requested_kind: Option<ChecksumKind>,
 ) -> Result<ChecksumKind, OpError> {
     match (upload.checksum, requested_kind) {
-        (Some((kind, _)), Some(requested_kind)) if requested_kind != kind => {
-            let (kind, requested_kind) = (name(kind), name(requested_kind));
-            Err(OpError::Invalid(format!(
-                "Checksum Type mismatch occurred, expected checksum Type: {kind}, actual checksum \
-                 Type: {requested_kind}"
+        (Some((upload_kind, _)), Some(requested_kind)) if requested_kind != upload_kind => {
+            let (upload_kind_name, requested_kind_name) = (name(upload_kind), name(requested_kind));
+            Err(OpError::InvalidRequest(format!(
+                "Checksum Type mismatch occurred, expected checksum Type: {upload_kind_name}, actual checksum \
+                 Type: {requested_kind_name}"
             )))
         }
-        (upload_checksum, _) => Ok(upload_checksum.unwrap_or(DEFAULT_CHECKSUM).0),
+        (upload_checksum, _) => Ok(upload_checksum.unwrap_or(DEFAULT_CHECKSUM_SETTING).0),
     }
 }
 
@@ -182,12 +184,12 @@ pub async fn abort(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    upload_id: UploadId,
+    upload: UploadId,
 ) -> Result<(), OpError> {
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| IndexCommand::AbortUpload {
         bucket: bucket.id,
         key: key.clone(),
-        upload: upload_id,
+        upload,
     };
     backend
         .commit(access_request, key, &build_command)
@@ -214,11 +216,11 @@ pub struct CompleteUploadRequest {
     /// Condition on the existing object.
     pub precondition: Precondition,
     /// Checksum of the whole object.
-    pub checksum: Option<Checksum>,
+    pub expected_checksum: Option<Checksum>,
     /// Whether the checksum is full-object rather than composite.
     pub is_full_object_checksum: Option<bool>,
     /// Size of the whole object, in bytes.
-    pub size: Option<u64>,
+    pub expected_size: Option<u64>,
 }
 
 /// The result of a completed upload.
@@ -238,7 +240,7 @@ pub async fn complete(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    upload_id: UploadId,
+    upload: UploadId,
     completion: &CompleteUploadRequest,
 ) -> Result<CompletedUpload, OpError> {
     check_part_count_and_order(&completion.parts)?;
@@ -250,7 +252,7 @@ pub async fn complete(
     )
     .await?;
     let access_request = &access_request.with_event_kind(EventKind::Complete);
-    let manifest = match fetch_all_parts(backend, access_request, key, upload_id).await {
+    let manifest = match fetch_all_parts(backend, access_request, key, upload).await {
         Ok((upload_view, stored_parts)) => {
             let manifest = build_manifest(&upload_view, &stored_parts, completion)?;
             backend
@@ -260,7 +262,7 @@ pub async fn complete(
         }
         // An earlier request may have completed the upload. Send the command anyway. If the upload
         // was completed, the metadata service returns the original result.
-        Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
+        Err(OpError::NoSuchUpload) => placeholder_manifest(upload, completion),
         Err(error) => return Err(error),
     };
     let (headers, attributes) = attributes::split_attributes(manifest.headers.clone());
@@ -293,14 +295,14 @@ pub async fn complete(
             None => IndexCommand::CompleteUpload {
                 bucket,
                 key,
-                upload: upload_id,
+                upload,
                 precondition,
                 manifest,
             },
             Some(new_version) => IndexCommand::CompleteVersionedUpload {
                 bucket,
                 key,
-                upload: upload_id,
+                upload,
                 precondition,
                 manifest,
                 new_version,
@@ -319,10 +321,8 @@ pub async fn complete(
     let (etag, committed_version_id) = match commit_outcome {
         IndexSuccess::Completed { etag, .. } => (etag, None),
         IndexSuccess::CompletedVersion {
-            etag,
-            version_id: id,
-            ..
-        } => (etag, Some(id)),
+            etag, version_id, ..
+        } => (etag, Some(version_id)),
         _ => return Err(OpError::unexpected_response("CompleteUpload")),
     };
     let version_id = committed_version_id.filter(|_| is_bucket_versioned.into_inner());
@@ -337,7 +337,7 @@ pub async fn complete(
 
 fn check_part_count_and_order(parts: &[ListedPart]) -> Result<(), OpError> {
     if parts.is_empty() || parts.len() > PARTS_MAX as usize {
-        return Err(OpError::Invalid(
+        return Err(OpError::InvalidRequest(
             "You must specify at least one part, and at most 10,000.".into(),
         ));
     }
@@ -404,20 +404,20 @@ fn build_manifest(
         .iter()
         .fold(0_u64, |sum, part| sum.saturating_add(part.size));
     if size > OBJECT_BYTES_MAX {
-        return Err(OpError::TooLarge);
+        return Err(OpError::ObjectTooLarge);
     }
     if completion
-        .size
+        .expected_size
         .is_some_and(|declared_size| declared_size != size)
     {
-        return Err(OpError::Invalid(
+        return Err(OpError::InvalidRequest(
             "The provided 'x-amz-mp-object-size' header does not match the parts.".into(),
         ));
     }
     let checksum = derive_object_checksum(upload, &parts, completion)?;
     let to_part_ref = |part: &&Part| PartRef {
         number: part.number,
-        version: part.version,
+        version: part.command_id,
         bytes: part.size,
     };
     Ok(Manifest {
@@ -439,8 +439,8 @@ const PLACEHOLDER_COMMAND_ID: CommandId = CommandId {
     sequence: 0,
 };
 
-fn part_matches(listed_part: &ListedPart, part: &Part) -> bool {
-    let checksum_matches = |declared_checksum: &Checksum| match part
+fn part_matches(listed_part: &ListedPart, stored_part: &Part) -> bool {
+    let checksum_matches = |declared_checksum: &Checksum| match stored_part
         .checksums
         .iter()
         .find(|checksum| checksum.kind == declared_checksum.kind)
@@ -448,7 +448,7 @@ fn part_matches(listed_part: &ListedPart, part: &Part) -> bool {
         Some(checksum) => checksum == declared_checksum,
         None => false,
     };
-    listed_part.etag == Some(part.etag) && listed_part.checksums.iter().all(checksum_matches)
+    listed_part.etag == Some(stored_part.etag) && listed_part.checksums.iter().all(checksum_matches)
 }
 
 /// Derives the object's checksum from its parts, and verifies it against the checksum that the
@@ -458,14 +458,14 @@ fn derive_object_checksum(
     parts: &[&Part],
     completion: &CompleteUploadRequest,
 ) -> Result<Option<Checksum>, OpError> {
-    let (kind, is_full_object_checksum) = upload.checksum.unwrap_or(DEFAULT_CHECKSUM);
+    let (kind, is_full_object_checksum) = upload.checksum.unwrap_or(DEFAULT_CHECKSUM_SETTING);
     if completion
         .is_full_object_checksum
         .is_some_and(|declared_full_object| declared_full_object != is_full_object_checksum)
     {
         let message = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of \
              CreateMultipartUpload.";
-        return Err(OpError::Invalid(message.into()));
+        return Err(OpError::InvalidRequest(message.into()));
     }
     let find_checksum = |part: &&Part| {
         part.checksums
@@ -481,8 +481,8 @@ fn derive_object_checksum(
         .iter()
         .map(|(size, checksum)| (*size, checksum.as_ref()))
         .collect();
-    let object_checksum = from_parts(kind, is_full_object_checksum, &part_checksums);
-    match (&completion.checksum, &object_checksum) {
+    let object_checksum = combine_part_checksums(kind, is_full_object_checksum, &part_checksums);
+    match (&completion.expected_checksum, &object_checksum) {
         (None, _) => Ok(object_checksum),
         (Some(declared_checksum), Some(object_checksum))
             if declared_checksum.kind == object_checksum.kind
@@ -498,7 +498,7 @@ fn derive_object_checksum(
 
 /// Builds a dummy manifest for completing an upload that was not found. It only serves to get the
 /// original result if the upload is already complete. The metadata service never stores it.
-fn placeholder_manifest(upload_id: UploadId, completion: &CompleteUploadRequest) -> Manifest {
+fn placeholder_manifest(upload: UploadId, completion: &CompleteUploadRequest) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
         version: PLACEHOLDER_COMMAND_ID,
@@ -508,7 +508,7 @@ fn placeholder_manifest(upload_id: UploadId, completion: &CompleteUploadRequest)
         checksums: Vec::new(),
         headers: Headers::default(),
         body: Body::Parts {
-            upload: upload_id,
+            upload,
             parts: parts
                 .map(|part| PartRef {
                     number: part.number,
@@ -543,13 +543,13 @@ mod tests {
             md5: <md5::Md5 as md5::Digest>::digest(content).into(),
             parts: None,
         };
-        let version = CommandId {
+        let command_id = CommandId {
             lease: LeaseId(1),
             sequence: u64::from(number),
         };
         Part {
             number,
-            version,
+            command_id,
             size: claimed_size,
             etag,
             checksums,
@@ -568,7 +568,7 @@ mod tests {
         }
     }
 
-    fn listed_part(part: &Part) -> ListedPart {
+    fn to_listed_part(part: &Part) -> ListedPart {
         ListedPart {
             number: part.number,
             etag: Some(part.etag),
@@ -600,7 +600,7 @@ mod tests {
     fn manifest_combines_size_etag_and_checksum_of_parts() {
         let parts = [make_part(1, b"a", PART_BYTES_MIN), make_part(3, b"b", 5)];
         let completion = CompleteUploadRequest {
-            parts: parts.iter().map(listed_part).collect(),
+            parts: parts.iter().map(to_listed_part).collect(),
             ..CompleteUploadRequest::default()
         };
         let manifest = validate_and_build(&parts, &completion, None).unwrap();
@@ -621,7 +621,7 @@ mod tests {
             make_part(1, b"a", PART_BYTES_MIN - 1),
             make_part(2, b"b", 5),
         ];
-        let listed_parts: Vec<ListedPart> = parts.iter().map(listed_part).collect();
+        let listed_parts: Vec<ListedPart> = parts.iter().map(to_listed_part).collect();
         let completion_with = |parts: Vec<ListedPart>| CompleteUploadRequest {
             parts,
             ..CompleteUploadRequest::default()
@@ -688,7 +688,7 @@ mod tests {
     fn declared_size_and_checksum_are_verified() {
         let parts = [make_part(1, b"a", PART_BYTES_MIN), make_part(2, b"b", 5)];
         let base_completion = CompleteUploadRequest {
-            parts: parts.iter().map(listed_part).collect(),
+            parts: parts.iter().map(to_listed_part).collect(),
             ..CompleteUploadRequest::default()
         };
         let object_checksum = validate_and_build(&parts, &base_completion, None)
@@ -696,8 +696,8 @@ mod tests {
             .checksums
             .remove(0);
         let valid_completion = CompleteUploadRequest {
-            checksum: Some(object_checksum.clone()),
-            size: Some(PART_BYTES_MIN + 5),
+            expected_checksum: Some(object_checksum.clone()),
+            expected_size: Some(PART_BYTES_MIN + 5),
             ..base_completion.clone()
         };
         assert!(validate_and_build(&parts, &valid_completion, None).is_ok());
@@ -709,7 +709,7 @@ mod tests {
             validate_and_build(
                 &parts,
                 &CompleteUploadRequest {
-                    checksum: Some(wrong_checksum),
+                    expected_checksum: Some(wrong_checksum),
                     ..base_completion.clone()
                 },
                 None
@@ -720,7 +720,7 @@ mod tests {
             validate_and_build(
                 &parts,
                 &CompleteUploadRequest {
-                    size: Some(1),
+                    expected_size: Some(1),
                     ..base_completion.clone()
                 },
                 None

@@ -27,7 +27,7 @@ pub struct ListUploadsRequest {
 pub struct UploadsPage {
     /// Ordered by key and upload id.
     pub uploads: Vec<UploadView>,
-    pub prefixes: BTreeSet<String>,
+    pub common_prefixes: BTreeSet<String>,
     /// The `start_after` value for the next page, if there is one.
     pub next_marker: Option<(String, Option<UploadId>)>,
 }
@@ -58,7 +58,8 @@ pub async fn list(
         for upload in batch {
             let prefix = common_prefix(&upload.key, request);
             let is_already_listed = |prefix: &String| {
-                marker_common_prefix.as_ref() == Some(prefix) || page.prefixes.contains(prefix)
+                marker_common_prefix.as_ref() == Some(prefix)
+                    || page.common_prefixes.contains(prefix)
             };
             if prefix.as_ref().is_some_and(is_already_listed) {
                 if start_after
@@ -69,7 +70,7 @@ pub async fn list(
                 }
                 continue;
             }
-            if page.uploads.len() + page.prefixes.len() == limit {
+            if page.uploads.len() + page.common_prefixes.len() == limit {
                 page.next_marker = last_listed_marker;
                 return Ok(page);
             }
@@ -77,7 +78,7 @@ pub async fn list(
                 Some(prefix) => {
                     start_after = Some(marker_after_prefix(&prefix));
                     last_listed_marker = Some((prefix.clone(), None));
-                    page.prefixes.insert(prefix);
+                    page.common_prefixes.insert(prefix);
                 }
                 None => {
                     start_after = Some((upload.key.clone(), Some(upload.upload)));

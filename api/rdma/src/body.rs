@@ -24,7 +24,7 @@ use std::time::Duration;
 use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
+use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceError, WriteError};
 use tenfour_rdma::{Buffer, Completion, Grant, Remote, Unsealed};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
@@ -84,8 +84,8 @@ impl ExpectedDigests {
 }
 
 /// The body of one PUT.
-pub(super) struct Body<'a> {
-    context: &'a SessionContext,
+pub(super) struct IncomingBody<'a> {
+    session: &'a SessionContext,
     size: u64,
     bytes_read: u64,
     transfer: Transfer<'a>,
@@ -94,7 +94,7 @@ pub(super) struct Body<'a> {
     /// `None` if the client's `body_digest` is a CRC-64 rather than BLAKE3. The PUT pipeline
     /// derives that CRC from its block checksums.
     blake3_hasher: Option<blake3::Hasher>,
-    expected: ExpectedDigests,
+    expected_digests: ExpectedDigests,
 }
 
 enum Transfer<'a> {
@@ -130,13 +130,13 @@ pub(super) struct ReceivedChunk {
     pub(super) unread_range: Range<usize>,
 }
 
-impl<'a> Body<'a> {
+impl<'a> IncomingBody<'a> {
     /// Prepares to receive a body. No buffer is granted and no READ is posted until the first call
     /// to `read`.
     pub(super) fn open(
-        context: &'a SessionContext,
+        session: &'a SessionContext,
         content: Content,
-        expected: ExpectedDigests,
+        expected_digests: ExpectedDigests,
         state: &'a mut RequestState,
     ) -> Result<Self, Rejection> {
         let size = content.size;
@@ -180,19 +180,19 @@ impl<'a> Body<'a> {
                 })
             }
         };
-        let uses_crc64 = context.accepts_crc64 && is_crc64_digest(&expected.body_digest);
+        let uses_crc64 = session.accepts_crc64 && is_crc64_digest(&expected_digests.body_digest);
         Ok(Self {
-            context,
+            session,
             size,
             bytes_read: 0,
             transfer,
             slow_client_guard: SlowClientGuard::new(
-                context.server.idle_timeout.scaled(),
+                session.server.idle_timeout.scaled(),
                 RATE_CHECK_WINDOW.scaled(),
             ),
-            checksum_hashers: Some(MultiChecksumHasher::new([expected.checksum_kind])),
+            checksum_hashers: Some(MultiChecksumHasher::new([expected_digests.checksum_kind])),
             blake3_hasher: (!uses_crc64).then(blake3::Hasher::new),
-            expected,
+            expected_digests,
         })
     }
 
@@ -221,7 +221,7 @@ impl PushTransfer<'_> {
     /// for memory only if the client holds no grant.
     async fn grant_chunks(
         &mut self,
-        context: &SessionContext,
+        session: &SessionContext,
         body_size: u64,
     ) -> Result<(), SourceError> {
         while self.open_grants.len() < GRANTED_CHUNKS_MAX && self.granted_bytes < body_size {
@@ -229,7 +229,7 @@ impl PushTransfer<'_> {
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let Some((mut buffer, permit)) =
-                allocate_chunk_buffer(&context.allocator, chunk_len, self.open_grants.is_empty())
+                allocate_chunk_buffer(&session.allocator, chunk_len, self.open_grants.is_empty())
                     .await?
             else {
                 return Ok(());
@@ -239,7 +239,7 @@ impl PushTransfer<'_> {
             buffer.fill(0);
             let to_truncated_error = |_| SourceError::Truncated;
             let grant =
-                context
+                session
                     .sender
                     .connection
                     .grant_write(buffer, 0..chunk_len, GRANT_TTL.scaled());
@@ -249,10 +249,10 @@ impl PushTransfer<'_> {
             self.open_grants.push_back((chunk_index, grant, permit));
             self.next_chunk_index += 1;
             self.granted_bytes += chunk_len as u64;
-            context
+            session
                 .sender
                 .send(&ToClient::WriteHere {
-                    id: request_id,
+                    request_id,
                     chunk_number: chunk_index,
                     remote,
                 })
@@ -264,13 +264,13 @@ impl PushTransfer<'_> {
 
     async fn next_received_chunk(
         &mut self,
-        context: &SessionContext,
+        session: &SessionContext,
         body_size: u64,
         slow_client_guard: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
-        self.grant_chunks(context, body_size).await?;
+        self.grant_chunks(session, body_size).await?;
         let follow_up = slow_client_guard
-            .wait(self.follow_ups.recv())
+            .wait_for_data(self.follow_ups.recv())
             .await
             .ok_or(SourceError::TimedOut)?;
         let Some(FollowUp::ChunkWritten(chunk_index)) = follow_up else {
@@ -308,13 +308,13 @@ impl PushTransfer<'_> {
 impl PullTransfer {
     /// Posts as many READs as memory allows, up to `GRANTED_CHUNKS_MAX`. Waits for memory only if
     /// no READ is in flight.
-    async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
+    async fn post_reads(&mut self, session: &SessionContext) -> Result<(), SourceError> {
         while self.pending_reads.len() < GRANTED_CHUNKS_MAX
             && let Some(range) = self.remote_ranges.front_mut()
         {
             let chunk_len = (range.bytes as usize).min(CHUNK_BYTES);
             let Some((buffer, permit)) =
-                allocate_chunk_buffer(&context.allocator, chunk_len, self.pending_reads.is_empty())
+                allocate_chunk_buffer(&session.allocator, chunk_len, self.pending_reads.is_empty())
                     .await?
             else {
                 return Ok(());
@@ -330,7 +330,7 @@ impl PullTransfer {
                 Some(remaining) => *range = remaining,
                 None => drop(self.remote_ranges.pop_front()),
             }
-            let post_result = context.sender.connection.post_read(buffer, source).await;
+            let post_result = session.sender.connection.post_read(buffer, source).await;
             self.pending_reads.push_back((
                 post_result.map_err(|_| SourceError::Truncated)?,
                 chunk_len,
@@ -342,10 +342,10 @@ impl PullTransfer {
 
     async fn next_received_chunk(
         &mut self,
-        context: &SessionContext,
+        session: &SessionContext,
         slow_client_guard: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
-        self.post_reads(context).await?;
+        self.post_reads(session).await?;
         let (pending_read, ..) = self
             .pending_reads
             .front_mut()
@@ -353,7 +353,7 @@ impl PullTransfer {
         // Leave the READ in `pending_reads` until it completes, because this future may be
         // cancelled meanwhile.
         let read_result = slow_client_guard
-            .wait(pending_read)
+            .wait_for_data(pending_read)
             .await
             .ok_or(SourceError::TimedOut)?;
         let (_, chunk_len, permit) = self
@@ -386,7 +386,7 @@ async fn allocate_chunk_buffer(
             .await
             .map(Some)
             .map_err(|_| SourceError::NoMemory),
-        lease => Ok(lease),
+        allocation => Ok(allocation),
     }
 }
 
@@ -420,7 +420,7 @@ pub(super) fn copy_from_chunk(
 }
 
 #[async_trait::async_trait]
-impl Source for Body<'_> {
+impl ObjectSource for IncomingBody<'_> {
     fn size(&self) -> u64 {
         self.size
     }
@@ -435,7 +435,7 @@ impl Source for Body<'_> {
                 if push.current_chunk.is_none() {
                     push.current_chunk = Some(
                         push.next_received_chunk(
-                            self.context,
+                            self.session,
                             self.size,
                             &mut self.slow_client_guard,
                         )
@@ -447,7 +447,7 @@ impl Source for Body<'_> {
             Transfer::Pull(pull) => {
                 if pull.current_chunk.is_none() {
                     pull.current_chunk = Some(
-                        pull.next_received_chunk(self.context, &mut self.slow_client_guard)
+                        pull.next_received_chunk(self.session, &mut self.slow_client_guard)
                             .await?,
                     );
                 }
@@ -467,7 +467,7 @@ impl Source for Body<'_> {
     }
 
     fn wants_md5(&self) -> bool {
-        self.expected.md5.is_some()
+        self.expected_digests.md5.is_some()
     }
 
     fn wants_crc64(&self) -> bool {
@@ -493,14 +493,14 @@ impl Source for Body<'_> {
                 .map(blake3::Hash::from_bytes),
         };
         // `blake3::Hash` compares in constant time.
-        if digest != Some(blake3::Hash::from_bytes(self.expected.body_digest)) {
+        if digest != Some(blake3::Hash::from_bytes(self.expected_digests.body_digest)) {
             return Err(SourceError::SignatureMismatch);
         }
         let checksums = hashers.finish(&digests);
-        if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
+        if self.expected_digests.md5.is_some() && self.expected_digests.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        match &self.expected.checksum {
+        match &self.expected_digests.checksum {
             Some(declared_checksum) if !checksums.contains(declared_checksum) => {
                 Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)))
             }

@@ -60,7 +60,7 @@ impl SessionContext {
                     VersionSelector::None,
                     &Headers::default(),
                 );
-                buckets::remove(&*self.server.backend, &delete_request).await?;
+                buckets::delete_bucket(&*self.server.backend, &delete_request).await?;
                 Ok(Response::Deleted)
             }
             _ => Err(Rejection::new(

@@ -18,10 +18,10 @@ pub(super) struct MessageSender {
 }
 
 impl MessageSender {
-    pub(super) fn new(connection: Connection, key: [u8; 32]) -> Self {
+    pub(super) fn new(connection: Connection, signing_key: [u8; 32]) -> Self {
         Self {
             connection,
-            signer: Mutex::new(FrameSigner::new(key)),
+            signer: Mutex::new(FrameSigner::new(signing_key)),
         }
     }
 

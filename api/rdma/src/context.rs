@@ -1,7 +1,7 @@
 //! The state that requests use: per server, per session and per request. A session is one logged-in
 //! client connection.
 //!
-//! Invariant: each request gets exactly one response, from [`SessionContext::finish`]. After that,
+//! Invariant: each request gets exactly one response, from [`SessionContext::finish_request`]. After that,
 //! the client may reuse the request's id.
 
 use crate::channel::MessageSender;
@@ -34,13 +34,13 @@ use tokio::sync::{Semaphore, mpsc};
 /// State shared by all sessions of a server.
 pub(super) struct ServerState {
     pub(super) backend: Arc<dyn Backend>,
-    pub(super) key_usage: KeyUsageRecorder,
+    pub(super) key_usage_recorder: KeyUsageRecorder,
     pub(super) users: ConnectedUsers,
     pub(super) handle_usage_tracker: Arc<HandleUsageTracker>,
     pub(super) object_copies: Arc<ObjectCopies>,
     pub(super) idle_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
-    pub(super) audit: AuditLog,
+    pub(super) audit_log: AuditLog,
     pub(super) request_counters: Arc<RequestCounters>,
 }
 
@@ -152,14 +152,16 @@ impl SessionContext {
         state: &mut RequestState,
         request: &Request,
     ) -> Result<(), Rejection> {
-        self.server.key_usage.record_use(&self.requester, "s3");
+        self.server
+            .key_usage_recorder
+            .record_use(&self.requester, "s3");
         let config = self.server.backend.config();
         state.metrics = Some(RequestMetricsRecorder::new(
             &self.server.request_counters,
             request,
             &config,
         ));
-        if !self.server.audit.is_enabled() {
+        if !self.server.audit_log.is_enabled() {
             return Ok(());
         }
         let (bucket, selector) = VersionSelector::split_bucket_field(&request.bucket);
@@ -170,9 +172,9 @@ impl SessionContext {
             format!("/{}", request.key)
         };
         let path = percent_encode(&format!("/{bucket}{key_suffix}"));
-        let is_audit_log_unavailable = !self.server.audit.accepts_requests();
+        let is_audit_log_unavailable = !self.server.audit_log.accepts_requests();
         // The client's address is not known here.
-        let request_context = RequestContext::new(None, &self.log_request_id(state.id));
+        let request_context = RequestContext::new(None, &self.request_id_for_logs(state.id));
         state.audit = AuditInfo {
             method: match selector {
                 VersionSelector::Open(_) => "OPEN",
@@ -191,13 +193,13 @@ impl SessionContext {
         Ok(())
     }
 
-    fn log_request_id(&self, client_request_id: u32) -> String {
+    fn request_id_for_logs(&self, client_request_id: u32) -> String {
         format!("{:08X}{client_request_id:08X}", self.sender.connection.id())
     }
 
     /// Sends the response, and records the request in the audit log and metrics. If the request
     /// arrived in a slot, gives the client write access to that slot again.
-    pub(super) async fn finish(
+    pub(super) async fn finish_request(
         &self,
         mut state: RequestState,
         result: Result<Response, Rejection>,
@@ -206,12 +208,12 @@ impl SessionContext {
         if matches!(result, Ok(Response::BatchDone)) {
             // Do not audit or count the batch itself, because each item was audited and counted.
             state.metrics = None;
-        } else if self.server.audit.is_enabled() {
+        } else if self.server.audit_log.is_enabled() {
             self.write_audit_record(&state, &result);
         }
         let outcome = RequestOutcome::from_result(&result, state.started_at);
         let RequestState {
-            id,
+            id: request_id,
             slot,
             transports,
             started_at,
@@ -222,12 +224,12 @@ impl SessionContext {
             slot.and_then(|slot| self.request_slots.grant_slot(slot.index, slot.buffer));
         let transport_names = transports.to_string();
         let reply = ToClient::Reply {
-            id,
+            request_id,
             slot: slot_grant,
             fabric: transport_names,
             result: result.map_err(native::Refusal::from),
         };
-        self.in_flight_requests.lock().remove(&id);
+        self.in_flight_requests.lock().remove(&request_id);
         let send_result = match final_write {
             Some((source, destination, permit)) => {
                 match self
@@ -250,24 +252,24 @@ impl SessionContext {
         }
         if let Some(metrics) = metrics {
             metrics.record_completion(&self.server.request_counters, started_at, &outcome, || {
-                self.log_request_id(id)
+                self.request_id_for_logs(request_id)
             });
         }
     }
 
     /// Writes the audit record and metrics of a batch item, as for a single request.
     pub(super) fn finish_item(&self, state: &RequestState, result: &Result<Response, Rejection>) {
-        if self.server.audit.is_enabled() {
+        if self.server.audit_log.is_enabled() {
             self.write_audit_record(state, result);
         }
         if let Some(metrics) = &state.metrics {
             let outcome = RequestOutcome::from_result(result, state.started_at);
-            let request_id = || self.log_request_id(state.id);
+            let get_request_id = || self.request_id_for_logs(state.id);
             metrics.record_completion(
                 &self.server.request_counters,
                 state.started_at,
                 &outcome,
-                request_id,
+                get_request_id,
             );
         }
     }
@@ -291,10 +293,11 @@ impl SessionContext {
             _ => 0,
         };
         let request_context = audit.request_context.as_ref();
-        let verdict = request_context.and_then(|context| context.trail().take_first_verdict());
-        self.server.audit.write(&AuditRecord {
+        let verdict =
+            request_context.and_then(|context| context.audit_trail().take_first_verdict());
+        self.server.audit_log.write_record(&AuditRecord {
             time_ms: now_ms().saturating_sub(duration_ms),
-            request_id: request_context.map_or("", |request_context| &*request_context.request_id),
+            request_id: request_context.map_or("", |context| &*context.request_id),
             client_ip: None,
             transport: "rdma",
             access_key: Some(&self.requester.access_key),
@@ -305,7 +308,7 @@ impl SessionContext {
             method: audit.method,
             path: &audit.path,
             status: result.is_ok().then_some(200),
-            error: result.as_ref().err().map(Rejection::code),
+            error_code: result.as_ref().err().map(Rejection::code),
             bytes_in: None,
             bytes_out: bytes_sent,
             duration,

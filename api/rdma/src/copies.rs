@@ -43,7 +43,7 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 struct CopyKey {
     user: String,
     bucket: BucketId,
-    key: String,
+    object_key: String,
     manifest_version: CommandId,
 }
 
@@ -61,15 +61,15 @@ pub(super) struct ObjectCopies {
 }
 
 pub(super) struct ObjectCopy {
-    pub(super) seed: u64,
-    size: usize,
+    pub(super) checksum_seed: u64,
+    object_size: usize,
     /// Memory that clients can map or read remotely. It holds the object's data, followed by a
     /// table with the CRC of each block. Unset until the object is loaded.
     exported_memory: OnceCell<Export>,
     blake3_table: OnceCell<Frozen>,
     is_evicted: AtomicBool,
     charged_bytes: u64,
-    owner: Arc<ObjectCopies>,
+    registry: Arc<ObjectCopies>,
 }
 
 /// One handle's access to a copy.
@@ -101,10 +101,10 @@ impl ObjectCopies {
         user: &str,
         version: &PinnedVersion,
     ) -> Result<Arc<ObjectCopy>, Rejection> {
-        let key = CopyKey {
+        let copy_key = CopyKey {
             user: user.to_owned(),
             bucket: version.bucket_id,
-            key: version.key.to_string(),
+            object_key: version.key.to_string(),
             manifest_version: version.manifest.version,
         };
         let size = version.manifest.size as usize;
@@ -114,7 +114,7 @@ impl ObjectCopies {
         let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
         let is_within_size_limit = needed_bytes <= self.capacity_bytes.min(LOADED_OBJECT_BYTES_MAX);
         while is_within_size_limit && Instant::now() < deadline {
-            if let Some(copy) = self.try_get_or_reserve(&key, size, needed_bytes) {
+            if let Some(copy) = self.try_get_or_reserve(&copy_key, size, needed_bytes) {
                 return Ok(copy);
             }
             if self.pending_revocation_count.load(Relaxed) == 0
@@ -143,12 +143,12 @@ impl ObjectCopies {
 
     fn try_get_or_reserve(
         self: &Arc<Self>,
-        key: &CopyKey,
-        size: usize,
+        copy_key: &CopyKey,
+        object_size: usize,
         charged_bytes: u64,
     ) -> Option<Arc<ObjectCopy>> {
         let mut copies_by_key = self.copies_by_key.lock();
-        if let Some(copy) = copies_by_key.get(key).and_then(Weak::upgrade) {
+        if let Some(copy) = copies_by_key.get(copy_key).and_then(Weak::upgrade) {
             return (!copy.is_evicted()).then_some(copy);
         }
         copies_by_key.retain(|_, copy| copy.strong_count() > 0);
@@ -160,31 +160,31 @@ impl ObjectCopies {
         }
         used_bytes.fetch_add(charged_bytes, Relaxed);
         let copy = Arc::new(ObjectCopy {
-            seed: rand::random(),
-            size,
+            checksum_seed: rand::random(),
+            object_size,
             exported_memory: OnceCell::new(),
             blake3_table: OnceCell::new(),
             is_evicted: AtomicBool::new(false),
             charged_bytes,
-            owner: self.clone(),
+            registry: self.clone(),
         });
-        copies_by_key.insert(key.clone(), Arc::downgrade(&copy));
+        copies_by_key.insert(copy_key.clone(), Arc::downgrade(&copy));
         Some(copy)
     }
 
     /// Evicts the largest copy of the user who holds the most memory. Does nothing if an earlier
-    /// eviction is still in progress. Also does nothing if that user holds no more than `user`
+    /// eviction is still in progress. Also does nothing if that user holds no more than `requesting_user`
     /// would after adding `needed_bytes`.
     ///
     /// Returns whether any eviction is now in progress.
-    fn evict_from_largest_user(&self, user: &str, needed_bytes: u64) -> bool {
+    fn evict_from_largest_user(&self, requesting_user: &str, needed_bytes: u64) -> bool {
         // Each copy counts as at least 1/`COPIES_MAX` of the capacity. Otherwise one user could
         // reach `COPIES_MAX` with small objects, and none of them would ever be evicted.
         let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
         let copies_by_key = self.copies_by_key.lock();
         let mut copies_by_user: BTreeMap<&str, Vec<Arc<ObjectCopy>>> = BTreeMap::new();
-        for (key, copy) in &*copies_by_key {
-            let copies = copies_by_user.entry(&key.user).or_default();
+        for (copy_key, copy) in &*copies_by_key {
+            let copies = copies_by_user.entry(&copy_key.user).or_default();
             copies.extend(copy.upgrade());
         }
         if copies_by_user
@@ -201,9 +201,9 @@ impl ObjectCopies {
                 .sum()
         };
         let requester_weighted_bytes = copies_by_user
-            .get(user)
+            .get(requesting_user)
             .map_or(0, |copies| total_weighted_bytes(copies));
-        let victim = copies_by_user
+        let copy_to_evict = copies_by_user
             .values()
             .filter(|copies| {
                 total_weighted_bytes(copies)
@@ -211,11 +211,11 @@ impl ObjectCopies {
             })
             .max_by_key(|copies| total_weighted_bytes(copies))
             .and_then(|copies| copies.iter().max_by_key(|copy| copy.charged_bytes));
-        if let Some(victim) = victim {
-            victim.is_evicted.store(true, Relaxed);
+        if let Some(copy_to_evict) = copy_to_evict {
+            copy_to_evict.is_evicted.store(true, Relaxed);
             increment(&self.counters.evicted_copies);
         }
-        victim.is_some()
+        copy_to_evict.is_some()
     }
 }
 
@@ -231,8 +231,8 @@ impl ObjectCopy {
         backend: &dyn Backend,
         version: &PinnedVersion,
     ) -> Result<&Export, Rejection> {
-        let fill = || self.read_into_memory(backend, version);
-        self.exported_memory.get_or_try_init(fill).await
+        let read_object = || self.read_into_memory(backend, version);
+        self.exported_memory.get_or_try_init(read_object).await
     }
 
     async fn read_into_memory(
@@ -240,7 +240,7 @@ impl ObjectCopy {
         backend: &dyn Backend,
         version: &PinnedVersion,
     ) -> Result<Export, Rejection> {
-        let (size, seed) = (self.size, self.seed);
+        let (size, seed) = (self.object_size, self.checksum_seed);
         let mut buffer = ExportBuffer::new(size + BlockChecksumKind::Crc64.table_bytes(size))
             .map_err(one_sided_unavailable_error)?;
         let mut filled_bytes = 0;
@@ -260,7 +260,7 @@ impl ObjectCopy {
         if filled_bytes != size {
             let reason =
                 format!("the gateway read {filled_bytes} bytes of the object, but expected {size}");
-            return Err(ReadError::Unavailable(reason).into());
+            return Err(ReadError::ShardsUnavailable(reason).into());
         }
         let append_crc_table = move || {
             let (data, table) = buffer.split_at_mut(size);
@@ -270,8 +270,8 @@ impl ObjectCopy {
         let buffer = spawn_blocking(append_crc_table)
             .await
             .map_err(one_sided_unavailable_error)?;
-        increment(&self.owner.counters.loaded_copies);
-        Ok(buffer.freeze(&self.owner.pool))
+        increment(&self.registry.counters.loaded_copies);
+        Ok(buffer.freeze(&self.registry.pool))
     }
 
     /// Returns the table of block checksums. `export` must be the result of [`ObjectCopy::load`].
@@ -280,10 +280,12 @@ impl ObjectCopy {
         export: &Export,
         kind: BlockChecksumKind,
     ) -> Result<Frozen, Rejection> {
-        let (size, seed, data) = (self.size, self.seed, export.data().clone());
+        let (size, seed, data) = (self.object_size, self.checksum_seed, export.data().clone());
         if kind == BlockChecksumKind::Crc64 {
             let table = data.slice(size..size + kind.table_bytes(size));
-            return table.ok_or_else(|| one_sided_unavailable_error("the in-memory copy has no block checksums"));
+            return table.ok_or_else(|| {
+                one_sided_unavailable_error("the in-memory copy has no block checksums")
+            });
         }
         let compute_table = move || {
             let mut table = vec![0; kind.table_bytes(size)];
@@ -294,7 +296,7 @@ impl ObjectCopy {
             let table = spawn_blocking(compute_table)
                 .await
                 .map_err(one_sided_unavailable_error)?;
-            Ok(self.owner.pool.adopt_bytes(table).freeze())
+            Ok(self.registry.pool.adopt_bytes(table).freeze())
         };
         self.blake3_table.get_or_try_init(init_table).await.cloned()
     }
@@ -302,7 +304,7 @@ impl ObjectCopy {
 
 impl Drop for ObjectCopy {
     fn drop(&mut self) {
-        let used_bytes = &self.owner.counters.open_loaded_bytes;
+        let used_bytes = &self.registry.counters.open_loaded_bytes;
         used_bytes.fetch_sub(self.charged_bytes, Relaxed);
     }
 }
@@ -314,12 +316,12 @@ impl Drop for CopyLease {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (grants, copy) = (std::mem::take(&mut self.grants), self.copy.clone());
-            let owner = copy.owner.clone();
-            owner.pending_revocation_count.fetch_add(1, Relaxed);
+            let registry = copy.registry.clone();
+            registry.pending_revocation_count.fetch_add(1, Relaxed);
             runtime.spawn(async move {
                 sleep(GRANT_GRACE_PERIOD.scaled()).await;
                 drop((grants, copy));
-                owner.pending_revocation_count.fetch_sub(1, Relaxed);
+                registry.pending_revocation_count.fetch_sub(1, Relaxed);
             });
         }
     }

@@ -44,7 +44,7 @@ impl DirectSession {
         let expires_s = (now_ms() + SESSION_LIFETIME_MS_MAX) / 1000 + CLOCK_SKEW_MAX.as_secs();
         Some(Self {
             offer: DirectReadOffer {
-                ticket: backend.issue_ticket(rand::random(), expires_s)?,
+                ticket: backend.issue_direct_read_ticket(rand::random(), expires_s)?,
                 min_bytes: settings.min_bytes,
             },
             // The client must reach the nodes over the same transport as the gateway. The digest
@@ -72,7 +72,7 @@ where
     let (mut transfers, mut result) = (FuturesUnordered::new(), Ok(()));
     while result.is_ok() {
         let mut next_stripe_future = pin!(async {
-            let Some(stripe) = body.next_direct().await? else {
+            let Some(stripe) = body.next_direct_stripe().await? else {
                 return Ok(None);
             };
             let bytes = stripe.chunks().iter().map(|chunk| chunk.bytes).sum();

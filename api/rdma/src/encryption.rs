@@ -8,7 +8,7 @@ use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_ops::condition_keys;
 use tenfour_ops::encryption::request_headers::{
-    self, ALGORITHM_AES256, OBJECT_KEY_HEADERS, conflicting_modes_error, is_encryption_header,
+    self, ALGORITHM_AES256, SSE_C_HEADERS, conflicting_modes_error, is_encryption_header,
 };
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::AccessRequest;
@@ -45,7 +45,7 @@ pub(super) fn with_customer_key_conditions(
 ) -> AccessRequest {
     match customer_key {
         Some(_) => access_request.with_condition_keys(condition_keys::from_headers(|name| {
-            (name == OBJECT_KEY_HEADERS.algorithm).then_some(ALGORITHM_AES256)
+            (name == SSE_C_HEADERS.algorithm).then_some(ALGORITHM_AES256)
         })),
         None => access_request,
     }
@@ -57,9 +57,9 @@ pub(super) fn take_requested_encryption(
     customer_key: Option<CustomerKey>,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     if [
-        OBJECT_KEY_HEADERS.algorithm,
-        OBJECT_KEY_HEADERS.key,
-        OBJECT_KEY_HEADERS.md5,
+        SSE_C_HEADERS.algorithm,
+        SSE_C_HEADERS.key,
+        SSE_C_HEADERS.md5,
     ]
     .into_iter()
     .any(|name| headers.get(name).is_some())
@@ -72,6 +72,8 @@ pub(super) fn take_requested_encryption(
     headers.0.retain(|(name, _)| !is_encryption_header(name));
     match (encryption_request, customer_key) {
         (Some(_), Some(_)) => Err(conflicting_modes_error()),
-        (encryption_request, key) => Ok(key.map(EncryptionRequest::SseC).or(encryption_request)),
+        (encryption_request, customer_key) => Ok(customer_key
+            .map(EncryptionRequest::SseC)
+            .or(encryption_request)),
     }
 }

@@ -21,7 +21,7 @@ pub(super) enum FollowUp {
     ListingCredit(u32),
     ReadItems(Vec<ReadItem>),
     WriteItems(Vec<WriteItem>),
-    Grants(Vec<ChunkGrant>),
+    DirectReadGrants(Vec<ChunkGrant>),
 }
 
 /// The kind of follow-up message that a request accepts, and the queue for those messages.
@@ -36,7 +36,7 @@ pub(super) enum FollowUpKind {
     ReadItems,
     /// The items of a `PutMany`, and then the notice that their bodies were written.
     WriteItems,
-    Grants,
+    DirectReadGrants,
 }
 
 impl FollowUpKind {
@@ -56,7 +56,7 @@ impl FollowUpKind {
     pub(super) fn accepts(self, follow_up: &FollowUp) -> bool {
         match (self, follow_up) {
             (Self::ChunkWritten | Self::WriteItems, FollowUp::ChunkWritten(_))
-            | (Self::Grants, FollowUp::Grants(_))
+            | (Self::DirectReadGrants, FollowUp::DirectReadGrants(_))
             | (Self::ListingCredit, FollowUp::ListingCredit(_)) => true,
             (Self::Parts, FollowUp::Parts(parts)) => parts.len() <= PARTS_PER_MESSAGE_MAX,
             (Self::ReadItems, FollowUp::ReadItems(items)) => {
@@ -76,7 +76,7 @@ impl FollowUpKind {
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),
             Self::ReadItems | Self::WriteItems => ITEM_MESSAGES_MAX,
             Self::ListingCredit => LIST_WINDOW_MAX as usize,
-            Self::Grants => 1,
+            Self::DirectReadGrants => 1,
         }
     }
 }

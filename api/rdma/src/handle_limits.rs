@@ -64,16 +64,16 @@ impl HandleUsageTracker {
     pub(super) fn try_charge(
         self: &Arc<Self>,
         user: &str,
-        bytes: u64,
+        object_bytes: u64,
     ) -> Result<HandleCharge, Rejection> {
         let mut usage_by_user = self.usage_by_user.lock();
         let (handle_count, pinned_bytes) = usage_by_user.get(user).copied().unwrap_or_default();
         if handle_count >= self.limits.handles_per_user
-            || bytes > self.limits.pinned_bytes_per_user - pinned_bytes
+            || object_bytes > self.limits.pinned_bytes_per_user - pinned_bytes
         {
             increment(&self.counters.rejected_opens);
             let message = format!(
-                "Cannot open an object of {bytes} bytes: a per-user limit on this gateway would \
+                "Cannot open an object of {object_bytes} bytes: a per-user limit on this gateway would \
                  be exceeded. Open handles: {handle_count} (handles_per_user = {}). Bytes in open \
                  objects: {pinned_bytes} (pinned_per_user = {}). Close some handles, or raise the \
                  limit.",
@@ -81,14 +81,19 @@ impl HandleUsageTracker {
             );
             return Err(Rejection::new("TooManyHandles", message));
         }
-        usage_by_user.insert(user.to_owned(), (handle_count + 1, pinned_bytes + bytes));
+        usage_by_user.insert(
+            user.to_owned(),
+            (handle_count + 1, pinned_bytes + object_bytes),
+        );
         increment(&self.counters.opened_handles);
         increment(&self.counters.open_handles);
-        self.counters.open_pinned_bytes.fetch_add(bytes, Relaxed);
+        self.counters
+            .open_pinned_bytes
+            .fetch_add(object_bytes, Relaxed);
         Ok(HandleCharge {
             tracker: self.clone(),
             user: user.to_owned(),
-            bytes,
+            bytes: object_bytes,
         })
     }
 
@@ -129,8 +134,11 @@ impl HandleUsageTracker {
             let usage = self.usage_snapshot();
             let has_handles = usage.handles > 0;
             if std::mem::replace(&mut had_handles, has_handles) || has_handles {
-                let gateway = admin.gateway_name.to_owned();
-                let report = ClusterQuery::ReportHandles { gateway, usage };
+                let gateway_name = admin.gateway_name.to_owned();
+                let report = ClusterQuery::ReportHandles {
+                    gateway: gateway_name,
+                    usage,
+                };
                 if let Err(error) = admin.metadata.cluster_query(report).await {
                     tracing::debug!(%error, "failed to report object handle usage to the metadata service");
                 }

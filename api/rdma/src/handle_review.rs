@@ -38,15 +38,18 @@ impl SessionContext {
     /// Returns the object version that a handle refers to, if the user may still read it.
     pub(super) async fn authorize_handle(
         &self,
-        id: u64,
+        handle_id: u64,
         bucket: &BucketName,
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
-        let (backend, version) = (&*self.server.backend, self.handles.get(id, bucket, key)?);
+        let (backend, version) = (
+            &*self.server.backend,
+            self.handles.get(handle_id, bucket, key)?,
+        );
         let oldest_acceptable_lookup_time = Instant::now().checked_sub(REVIEW_INTERVAL);
-        if oldest_acceptable_lookup_time
-            .is_none_or(|since| version.needs_attribute_refresh(&backend.config(), since))
-        {
+        if oldest_acceptable_lookup_time.is_none_or(|fresh_since| {
+            version.needs_attribute_refresh(&backend.config(), fresh_since)
+        }) {
             Box::pin(version.refresh_attributes(backend)).await?;
         }
         if self.is_denied(&version) {
@@ -56,7 +59,8 @@ impl SessionContext {
     }
 
     fn is_denied(&self, version: &PinnedVersion) -> bool {
-        !version.is_allowed(&*self.server.backend) && !is_planted(Bug::HandleOutlivesPermission)
+        !version.is_still_authorized(&*self.server.backend)
+            && !is_planted(Bug::HandleOutlivesPermission)
     }
 
     /// Closes handles whose user has lost read permission, and withdraws access to evicted copies.
@@ -177,13 +181,15 @@ impl SessionContext {
         if ids.is_empty() {
             return;
         }
-        let context = self.clone();
+        let session = self.clone();
         tokio::spawn(async move {
             for chunk in ids.chunks(WITHDRAWALS_PER_MESSAGE_MAX) {
-                let handle_ids = chunk.to_vec();
-                if let Err(error) = context
+                let ids_in_message = chunk.to_vec();
+                if let Err(error) = session
                     .sender
-                    .send(&ToClient::Withdrawn { handle_ids })
+                    .send(&ToClient::Withdrawn {
+                        handle_ids: ids_in_message,
+                    })
                     .await
                 {
                     return tracing::debug!(%error, "failed to notify a client that object handles were withdrawn");

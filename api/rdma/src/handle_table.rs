@@ -22,7 +22,7 @@ pub(super) type HandleEntry = (u64, Arc<PinnedVersion>);
 
 #[derive(Default)]
 pub(super) struct HandleTable {
-    table: Mutex<TableState>,
+    state: Mutex<TableState>,
     opened_notify: Notify,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn no_such_handle_error() -> Rejection {
 
 impl HandleTable {
     pub(super) fn insert(&self, version: Arc<PinnedVersion>, charge: HandleCharge) -> u64 {
-        let mut state = self.table.lock();
+        let mut state = self.state.lock();
         state.last_id += 1;
         let id = state.last_id;
         state.handles.insert(id, (version, charge));
@@ -57,7 +57,7 @@ impl HandleTable {
         bucket: &BucketName,
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
-        let state = self.table.lock();
+        let state = self.state.lock();
         let version = state.handles.get(&id).map(|(version, _)| version);
         version
             .filter(|version| {
@@ -69,7 +69,7 @@ impl HandleTable {
 
     /// Gives a handle access to a loaded copy. Fails if the handle was closed during the load.
     pub(super) fn attach_lease(&self, id: u64, lease: CopyLease) -> Result<(), Rejection> {
-        let mut state = self.table.lock();
+        let mut state = self.state.lock();
         if !state.handles.contains_key(&id) {
             return Err(no_such_handle_error());
         }
@@ -79,7 +79,7 @@ impl HandleTable {
 
     /// Closes a handle. Returns whether it was open.
     pub(super) fn remove(&self, id: u64) -> bool {
-        let mut state = self.table.lock();
+        let mut state = self.state.lock();
         let (handle, _lease) = (state.handles.remove(&id), state.copy_leases.remove(&id));
         // Release the lock before the lease is dropped, because unmapping a copy is slow.
         drop(state);
@@ -87,13 +87,13 @@ impl HandleTable {
     }
 
     pub(super) fn clear(&self) {
-        let state = std::mem::take(&mut *self.table.lock());
+        let state = std::mem::take(&mut *self.state.lock());
         drop(state);
     }
 
     /// Drops the leases on evicted copies, and returns the ids of the affected handles.
     pub(super) fn release_evicted_copies(&self) -> Vec<u64> {
-        let mut state = self.table.lock();
+        let mut state = self.state.lock();
         let evicted_leases = state
             .copy_leases
             .extract_if(.., |_, lease| lease.copy.is_evicted());
@@ -104,24 +104,24 @@ impl HandleTable {
 
     /// Ends a handle's access to its in-memory copy. Returns whether it had access.
     pub(super) fn release_copy(&self, id: u64) -> bool {
-        let lease = self.table.lock().copy_leases.remove(&id);
+        let lease = self.state.lock().copy_leases.remove(&id);
         lease.is_some()
     }
 
     /// Returns the handles that have access to a copy.
     pub(super) fn loaded_handles(&self) -> Vec<HandleEntry> {
-        let state = self.table.lock();
+        let state = self.state.lock();
         let to_entry = |id: &u64| Some((*id, state.handles.get(id)?.0.clone()));
         state.copy_leases.keys().filter_map(to_entry).collect()
     }
 
     pub(super) fn last_id(&self) -> u64 {
-        self.table.lock().last_id
+        self.state.lock().last_id
     }
 
     /// Returns up to `limit` handles with ids above `after_id`, in order.
     pub(super) fn handles_after(&self, after_id: u64, limit: usize) -> Vec<HandleEntry> {
-        let state = self.table.lock();
+        let state = self.state.lock();
         let handles = state
             .handles
             .range((Bound::Excluded(after_id), Bound::Unbounded));
@@ -133,7 +133,7 @@ impl HandleTable {
     pub(super) async fn wait_until_not_empty(&self) {
         loop {
             let opened = self.opened_notify.notified();
-            if !self.table.lock().handles.is_empty() {
+            if !self.state.lock().handles.is_empty() {
                 return;
             }
             opened.await;

@@ -74,25 +74,27 @@ impl SessionContext {
             access_request_for_operation(access, "GetObject", Some(key), selector, &headers);
         let access = &with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
-        let request = build_read_request(read, selector, state.customer_key.take())?;
-        let mut outcome = request.get(backend, access, &key).await?;
+        let read_request = build_read_request(read, selector, state.customer_key.take())?;
+        let mut outcome = read_request.get(backend, access, &key).await?;
         // The bucket is being imported from another S3 store, and this object has not been copied
         // yet. Only a version that this cluster stores can be pinned, so import it first.
         if let ReadOutcome::Open(_, object) = &outcome
             && object.is_from_import_source()
         {
-            let version_id = object.attributes.id.to_ref();
+            let version_ref = object.attributes.id.to_ref();
             drop(outcome);
             backend
-                .fetch_imported(&LookupAuthorizer(access), &key, version_id)
+                .ensure_version_imported(&LookupAuthorizer(access), &key, version_ref)
                 .await?;
-            outcome = request.get(backend, access, &key).await?;
+            outcome = read_request.get(backend, access, &key).await?;
         }
         match outcome {
             ReadOutcome::Open(_, object) => self.add_handle(access, key, object, state.started_at),
             ReadOutcome::NotModified(metadata) => {
-                let object = to_object_info(&metadata, None);
-                Ok(Response::NotModified { object })
+                let object_info = to_object_info(&metadata, None);
+                Ok(Response::NotModified {
+                    object: object_info,
+                })
             }
         }
     }
@@ -113,17 +115,17 @@ impl SessionContext {
         let handle_id = self.handles.insert(version.clone(), charge);
         // Authorize again. A configuration change triggers a check of all open handles, and that
         // check may have run just before this handle was inserted.
-        if !version.is_allowed(backend) {
+        if !version.is_still_authorized(backend) {
             self.handles.remove(handle_id);
             return Err(OpError::from(AccessError::Denied).into());
         }
         let metadata = version
             .metadata()
-            .filter_for_requester(access, &backend.config());
-        let object = to_object_info(&metadata, None);
+            .redact_for_requester(access, &backend.config());
+        let object_info = to_object_info(&metadata, None);
         Ok(Response::Opened {
             handle: handle_id,
-            object,
+            object: object_info,
         })
     }
 
@@ -131,10 +133,10 @@ impl SessionContext {
     /// request is rejected because of overload.
     pub(super) fn close_handle_if_requested(&self, request: &Request) {
         if let Operation::Handle(HandleOperation::Close) = request.operation
-            && let (_, VersionSelector::Handle(id)) =
+            && let (_, VersionSelector::Handle(handle_id)) =
                 VersionSelector::split_bucket_field(&request.bucket)
         {
-            self.handles.remove(id);
+            self.handles.remove(handle_id);
         }
     }
 
@@ -144,14 +146,16 @@ impl SessionContext {
         (key, selector): (&str, VersionSelector<'_>),
         operation: HandleOperation,
     ) -> Result<Response, Rejection> {
-        let VersionSelector::Handle(id) = selector else {
+        let VersionSelector::Handle(handle_id) = selector else {
             return Err(invalid_selector_error());
         };
         match operation {
             HandleOperation::Close => Ok(Response::Closed),
             HandleOperation::Load => {
-                let version = self.authorize_handle(id, access.bucket(), key).await?;
-                self.load_for_one_sided_reads(id, &version).await
+                let version = self
+                    .authorize_handle(handle_id, access.bucket(), key)
+                    .await?;
+                self.load_for_one_sided_reads(handle_id, &version).await
             }
         }
     }
@@ -167,11 +171,11 @@ impl SessionContext {
                 "the connection is encrypted, but RDMA READs would transfer the data unencrypted",
             ));
         }
-        let copies = &self.server.object_copies;
-        let copy = copies
+        let object_copies = &self.server.object_copies;
+        let copy = object_copies
             .get_or_reserve(version.access_request().fair_queue_name(), version)
             .await?;
-        let export = copy.load(&*self.server.backend, version).await?;
+        let exported_memory = copy.load(&*self.server.backend, version).await?;
         let mut lease = CopyLease {
             copy: copy.clone(),
             grants: Vec::new(),
@@ -194,18 +198,18 @@ impl SessionContext {
             self.handles.attach_lease(handle_id, lease)?;
             LoadedObjectAccess::Mapped {
                 token: connection
-                    .send_export(export)
+                    .send_export(exported_memory)
                     .await
                     .map_err(one_sided_unavailable_error)?,
-                bytes: export.data().len() as u64,
+                bytes: exported_memory.data().len() as u64,
             }
         } else {
-            let checksum_table = copy.checksum_table(export, checksum_kind).await?;
+            let checksum_table = copy.checksum_table(exported_memory, checksum_kind).await?;
             digester.update(&checksum_table);
             authorize().await?;
             let size = version.manifest.size as usize;
             let granted_access = LoadedObjectAccess::Granted {
-                data: self.grant_read_access(export.data(), size, &mut lease.grants)?,
+                data: self.grant_read_access(exported_memory.data(), size, &mut lease.grants)?,
                 table_grants: self.grant_read_access(
                     &checksum_table,
                     checksum_table.len(),
@@ -216,10 +220,10 @@ impl SessionContext {
             self.handles.attach_lease(handle_id, lease)?;
             granted_access
         };
-        let seed = copy.seed;
+        let checksum_seed = copy.checksum_seed;
         Ok(Response::Loaded {
             kind: checksum_kind,
-            seed,
+            seed: checksum_seed,
             access: copy_access,
         })
     }

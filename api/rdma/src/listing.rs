@@ -121,19 +121,20 @@ impl SessionContext {
             )
             .await?;
             start_after = page.entries.last().map(|entry| match entry {
-                VersionListEntry::Version(entry) => {
-                    (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
-                }
+                VersionListEntry::Version(version_entry) => (
+                    version_entry.key.clone(),
+                    Some(VersionRef::Id(version_entry.attributes.id)),
+                ),
                 VersionListEntry::CommonPrefix(prefix) => (prefix.clone(), None),
             });
             entries_sent += page.entries.len() as u64;
             for entry in page.entries {
                 stream.push(to_wire_version_entry(entry)).await?;
             }
-            if !page.is_truncated || entries_sent >= params.limit {
+            if !page.has_more || entries_sent >= params.limit {
                 stream.flush().await?;
                 let continuation_token = start_after
-                    .filter(|_| page.is_truncated)
+                    .filter(|_| page.has_more)
                     .map(|(key, version)| encode_version_token(&key, version));
                 return Ok(Response::Listed {
                     entries: entries_sent,
@@ -264,7 +265,7 @@ impl ListingEntry for Entry {
     }
     fn to_message(request_id: u32, entries: Vec<Self>) -> ToClient {
         ToClient::Entries {
-            id: request_id,
+            request_id,
             entries,
         }
     }
@@ -277,7 +278,7 @@ impl ListingEntry for VersionEntry {
     }
     fn to_message(request_id: u32, entries: Vec<Self>) -> ToClient {
         ToClient::Versions {
-            id: request_id,
+            request_id,
             entries,
         }
     }
@@ -286,7 +287,7 @@ impl ListingEntry for VersionEntry {
 /// Packs listing entries into as few messages as possible, and sends them as the client's credit
 /// allows.
 pub(super) struct EntryStream<'a, E> {
-    context: &'a SessionContext,
+    session: &'a SessionContext,
     request_id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Number of messages that may be sent before more credit is needed.
@@ -297,7 +298,7 @@ pub(super) struct EntryStream<'a, E> {
 
 impl<'a, E: ListingEntry> EntryStream<'a, E> {
     pub(super) fn new(
-        context: &'a SessionContext,
+        session: &'a SessionContext,
         initial_credit: u32,
         state: &'a mut RequestState,
     ) -> Result<Self, Rejection> {
@@ -306,7 +307,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             return Err(SourceError::Truncated.into());
         };
         let mut stream = Self {
-            context,
+            session,
             request_id,
             follow_ups,
             message_credits: 0,
@@ -340,7 +341,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         }
         while self.message_credits == 0 {
             match timeout(
-                self.context.server.idle_timeout.scaled(),
+                self.session.server.idle_timeout.scaled(),
                 self.follow_ups.recv(),
             )
             .await
@@ -348,7 +349,8 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
                 Ok(Some(FollowUp::ListingCredit(message_count))) => self.add_credit(message_count),
                 Ok(Some(_)) => {
                     return Err(SourceError::Malformed(
-                        "the client sent a message other than flow-control credit during a listing".into(),
+                        "the client sent a message other than flow-control credit during a listing"
+                            .into(),
                     )
                     .into());
                 }
@@ -359,7 +361,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         self.message_credits -= 1;
         self.buffered_bytes = 0;
         let message = E::to_message(self.request_id, std::mem::take(&mut self.buffered_entries));
-        self.context
+        self.session
             .sender
             .send(&message)
             .await

@@ -62,7 +62,7 @@ pub(super) struct Authenticator {
     config_refresher: ConfigRefresher,
     region: String,
     /// Used in place of an unknown user's secret key, so that the check takes the same time.
-    dummy_secret: String,
+    dummy_secret_key: String,
 }
 
 impl Authenticator {
@@ -71,7 +71,7 @@ impl Authenticator {
             config_refresher: ConfigRefresher::new(backend.clone()),
             backend,
             region: region.to_owned(),
-            dummy_secret: hex::encode(rand::random::<[u8; 20]>()),
+            dummy_secret_key: hex::encode(rand::random::<[u8; 20]>()),
         }
     }
 
@@ -82,7 +82,7 @@ impl Authenticator {
         &self,
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
-    ) -> Result<(Client, SessionKeys), LoginError> {
+    ) -> Result<(AuthenticatedClient, SessionKeys), LoginError> {
         let exchange = self.exchange_proofs(connection, greetings);
         timeout(Duration::from_millis(LOGIN_TIMEOUT_MS).scaled(), exchange)
             .await
@@ -93,7 +93,7 @@ impl Authenticator {
         &self,
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
-    ) -> Result<(Client, SessionKeys), LoginError> {
+    ) -> Result<(AuthenticatedClient, SessionKeys), LoginError> {
         let Received::Message(message) = connection.recv().await? else {
             return Err(LoginError::UnexpectedMessage);
         };
@@ -133,12 +133,12 @@ impl Authenticator {
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
-    ) -> Result<(Client, LoginSecrets), native::Refusal> {
+    ) -> Result<(AuthenticatedClient, LoginSecrets), native::Refusal> {
         let today_epoch_days = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
-        let is_date_recent = parse_date_to_epoch_days(&login.date)
+        let is_date_within_skew = parse_date_to_epoch_days(&login.date)
             .is_some_and(|day| (day - today_epoch_days).abs() <= DATE_SKEW_DAYS_MAX);
         let are_login_fields_valid =
-            login.is_well_formed() && is_date_recent && login.region == self.region;
+            login.is_well_formed() && is_date_within_skew && login.region == self.region;
         let check_proof = |config: &Config| {
             self.check_proof(
                 config,
@@ -166,16 +166,16 @@ impl Authenticator {
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
         are_login_fields_valid: bool,
-    ) -> Result<(Client, LoginSecrets), Rejection> {
+    ) -> Result<(AuthenticatedClient, LoginSecrets), Rejection> {
         let (access_key, session_token) = login.access_key_and_token();
         let user = config
             .users
             .get(&login.access_key)
             .filter(|user| user.enabled);
         let sts_secret_key = session_token
-            .and_then(|_| Some(sessions::session_keyring(config)?.secret_key(access_key)));
+            .and_then(|_| Some(sessions::session_keyring(config)?.derive_secret_key(access_key)));
         let known_secret_key = user.map(|user| user.secret_key.clone()).or(sts_secret_key);
-        let secret_key = known_secret_key.as_ref().unwrap_or(&self.dummy_secret);
+        let secret_key = known_secret_key.as_ref().unwrap_or(&self.dummy_secret_key);
         let signing_key = SigningKey::derive_for_s3(secret_key, &login.date, &login.region);
         let credential_scope = (
             login.access_key.as_str(),
@@ -206,9 +206,9 @@ impl Authenticator {
         let requester = Requester::new(access_key, secret_key)
             .with_session(sts_session.as_ref())
             .with_condition_keys(region_condition);
-        let client = Client {
+        let client = AuthenticatedClient {
             requester,
-            session: sts_session,
+            sts_session,
         };
         client
             .check_still_valid(config)
@@ -241,18 +241,18 @@ pub(super) fn expired_token_error() -> Rejection {
     Rejection::new("ExpiredToken", "The provided token has expired.")
 }
 
-pub(super) struct Client {
+pub(super) struct AuthenticatedClient {
     pub(super) requester: Requester,
-    session: Option<Arc<Session>>,
+    sts_session: Option<Arc<Session>>,
 }
 
-impl Client {
+impl AuthenticatedClient {
     /// Fails if the user was disabled or removed, or has a new secret key.
     ///
     /// For temporary credentials, fails if they were revoked. A change to their user or role
     /// revokes them, and so does a revocation of all STS sessions.
     pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
-        match &self.session {
+        match &self.sts_session {
             Some(_) => self.requester.identity(config).map(drop),
             None => self.requester.user(config).map(drop),
         }
@@ -261,7 +261,7 @@ impl Client {
     /// Returns the name under which this client's resource usage is counted. All temporary
     /// credentials of a user or role share one name, and therefore the same limits.
     pub(super) fn accounting_name(&self) -> String {
-        match self.session.as_ref().map(|session| &session.subject) {
+        match self.sts_session.as_ref().map(|session| &session.subject) {
             None => self.requester.access_key.clone(),
             Some(
                 SessionSubject::User { access_key, .. }
@@ -274,7 +274,7 @@ impl Client {
     /// Returns the remaining lifetime of temporary credentials, or `None` for a permanent access
     /// key.
     pub(super) fn time_to_expiry(&self) -> Option<Duration> {
-        let expires_ms = self.session.as_ref()?.expires_s.saturating_mul(1000);
+        let expires_ms = self.sts_session.as_ref()?.expires_s.saturating_mul(1000);
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms())))
     }
 }

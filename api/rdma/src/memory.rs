@@ -187,19 +187,19 @@ impl ClientAllocator {
     /// allocator.
     pub(super) async fn lease(
         &self,
-        bytes: usize,
+        len: usize,
     ) -> Result<(Buffer, MemoryPermit), MemoryExhausted> {
         let allocation = async {
             let permit = match self.user_share_permits.clone() {
                 Some(user_share) => Some(
                     user_share
-                        .acquire_many_owned(bytes_to_units(bytes))
+                        .acquire_many_owned(bytes_to_units(len))
                         .await
                         .map_err(|_| MemoryExhausted)?,
                 ),
                 None => None,
             };
-            let buffer = self.pool.lease(bytes).await.map_err(|_| MemoryExhausted)?;
+            let buffer = self.pool.lease(len).await.map_err(|_| MemoryExhausted)?;
             Ok((buffer, permit))
         };
         timeout(ACQUIRE_TIMEOUT.scaled(), allocation)
@@ -208,24 +208,24 @@ impl ClientAllocator {
     }
 
     /// Leases a buffer only if it is available now and no other request is waiting.
-    pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, MemoryPermit)> {
+    pub(super) fn try_lease(&self, len: usize) -> Option<(Buffer, MemoryPermit)> {
         let permit = match self.user_share_permits.clone() {
             Some(user_share) => Some(
                 user_share
-                    .try_acquire_many_owned(bytes_to_units(bytes))
+                    .try_acquire_many_owned(bytes_to_units(len))
                     .ok()?,
             ),
             None => None,
         };
-        Some((self.pool.try_lease(bytes)?, permit))
+        Some((self.pool.try_lease(len)?, permit))
     }
 
     /// Allocates a request slot, which is a buffer that the client can write its requests into. The
     /// client keeps the slot for as long as it is connected. To leave memory for transfers, this
     /// succeeds only if more than half of the pool is free.
-    pub(super) fn try_lease_slot(&self, bytes: usize) -> Option<Buffer> {
+    pub(super) fn try_lease_request_slot(&self, len: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
-        has_headroom.then(|| self.pool.try_lease(bytes)).flatten()
+        has_headroom.then(|| self.pool.try_lease(len)).flatten()
     }
 }
 

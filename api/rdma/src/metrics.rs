@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::counters::{
-    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
+    BucketCounters, CompletedRequest, MetricsOperation, RequestCounters, RequestTransport,
+    SlowRequest,
 };
 use tenfour_ops::now_ms;
 use tenfour_ops::rejection::Rejection;
@@ -15,7 +16,7 @@ use tenfour_types::native::{self, Request, Response, VersionSelector};
 
 /// Holds a request's metric labels until the request completes.
 pub(super) struct RequestMetricsRecorder {
-    operation: Operation,
+    operation: MetricsOperation,
     bucket: Option<Arc<BucketCounters>>,
     path: String,
     bytes_received: u64,
@@ -36,8 +37,8 @@ impl RequestMetricsRecorder {
         config: &Config,
     ) -> Self {
         let (bucket_name, _) = VersionSelector::split_bucket_field(&request.bucket);
-        let addressed_bucket_name = native::buckets::parse_bucket_field(bucket_name);
-        let counted_bucket_name = addressed_bucket_name.unwrap_or(bucket_name);
+        let bucket_operation_target = native::buckets::parse_bucket_field(bucket_name);
+        let counted_bucket_name = bucket_operation_target.unwrap_or(bucket_name);
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let has_bucket_counters =
@@ -48,9 +49,14 @@ impl RequestMetricsRecorder {
             _ => 0,
         };
         Self {
-            operation: Operation::from_native(&request.operation, addressed_bucket_name.is_some()),
+            operation: MetricsOperation::from_native(
+                &request.operation,
+                bucket_operation_target.is_some(),
+            ),
             bucket: has_bucket_counters
-                .then(|| request_counters.bucket_counters(counted_bucket_name, bucket_exists))
+                .then(|| {
+                    request_counters.ensure_bucket_counters(counted_bucket_name, bucket_exists)
+                })
                 .flatten(),
             path: format!("/{counted_bucket_name}/{}", request.key),
             bytes_received,
@@ -79,7 +85,7 @@ impl RequestMetricsRecorder {
             operation: self.operation,
             transport: RequestTransport::Rdma,
             status: Some(outcome.status),
-            error: outcome.error_code.as_deref(),
+            error_code: outcome.error_code.as_deref(),
             time_to_first_byte: Some(outcome.time_to_first_byte),
             duration: elapsed,
             bytes_received: if outcome.error_code.is_none() {
@@ -88,7 +94,7 @@ impl RequestMetricsRecorder {
                 0
             },
             bytes_sent: outcome.bytes_sent,
-            bucket: self.bucket.as_deref(),
+            bucket_counters: self.bucket.as_deref(),
         };
         request_counters.record(&completed_request, || SlowRequest {
             time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
@@ -120,12 +126,14 @@ impl RequestOutcome {
 
 /// Approximates the HTTP status that S3 would return, for metrics.
 fn http_status(rejection: &Rejection) -> u16 {
-    rejection.status().unwrap_or(match rejection.code() {
-        "InternalError" => 500,
-        "NotImplemented" => 501,
-        "ServiceUnavailable" | "SlowDown" => 503,
-        _ => 400,
-    })
+    rejection
+        .status_override()
+        .unwrap_or(match rejection.code() {
+            "InternalError" => 500,
+            "NotImplemented" => 501,
+            "ServiceUnavailable" | "SlowDown" => 503,
+            _ => 400,
+        })
 }
 
 #[cfg(test)]
@@ -135,8 +143,8 @@ mod tests {
 
     #[test]
     fn server_errors_are_distinguished_from_client_errors() {
-        let status_class = |error: Rejection| {
-            RequestOutcome::from_result(&Err(error), Instant::now()).status / 100
+        let status_class = |rejection: Rejection| {
+            RequestOutcome::from_result(&Err(rejection), Instant::now()).status / 100
         };
         assert_eq!(status_class(slow_down()), 5);
         assert_eq!(status_class(Rejection::new("NoSuchKey", "")), 4);

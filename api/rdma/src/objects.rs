@@ -1,12 +1,12 @@
 //! Object operations over RDMA: put, get, head and delete.
 
-use crate::body::{Body, ExpectedDigests};
+use crate::body::{ExpectedDigests, IncomingBody};
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::digest::Digester;
 use crate::encryption;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::{Precondition, index as metadata};
-use tenfour_ops::conditions::{Conditions, ETagMatch, IfRange};
+use tenfour_ops::conditions::{ETagMatch, IfRange, ReadConditions};
 use tenfour_ops::delete::{self, DeleteOutcome, DeleteRequest};
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::headers::{is_stored, validate};
@@ -27,13 +27,13 @@ const DEFAULT_CHECKSUM_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Builds an access request for a bucket, on behalf of this session's requester.
 pub(super) fn new_access_request(
-    context: &SessionContext,
+    session: &SessionContext,
     bucket_name: &str,
     expected_owner: Option<&str>,
 ) -> Result<AccessRequest, Rejection> {
     let name = BucketName::new(bucket_name)
         .map_err(|error| Rejection::new("InvalidBucketName", error.to_string()))?;
-    Ok(context.requester.access_request(name, expected_owner))
+    Ok(session.requester.access_request(name, expected_owner))
 }
 
 /// Adds the IAM actions and condition keys of the equivalent HTTP operation, so that a request is
@@ -110,7 +110,9 @@ pub(super) fn from_wire_precondition(wire_precondition: native::Precondition) ->
 }
 
 /// Returns the requested version, or `None` for the current one.
-fn parse_version(version_selector: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
+fn parse_version_selector(
+    version_selector: VersionSelector<'_>,
+) -> Result<Option<VersionRef>, Rejection> {
     let VersionSelector::Id(version_id) = version_selector else {
         return Ok(None);
     };
@@ -132,7 +134,7 @@ pub(super) fn build_read_request(
         native::Tag::OneOf(etags) => ETagMatch::OneOf(etags),
     };
     let wire_conditions = wire_read.conditions;
-    let conditions = Conditions {
+    let conditions = ReadConditions {
         if_match: wire_conditions.matches.map(to_etag_match),
         if_none_match: wire_conditions.none_matches.map(to_etag_match),
         modified_since_s: wire_conditions.modified_since,
@@ -140,7 +142,7 @@ pub(super) fn build_read_request(
     };
     let if_range = wire_read.if_range.map(|condition| match condition {
         native::IfRange::Is(etag) => IfRange::ETag(etag),
-        native::IfRange::Date(seconds) => IfRange::Date(seconds),
+        native::IfRange::Date(date_s) => IfRange::Date(date_s),
     });
     let requested_range = match wire_read.range {
         Range::All => ReadRange::All,
@@ -160,7 +162,7 @@ pub(super) fn build_read_request(
             return Err(Rejection::new("InvalidArgument", message));
         }
     };
-    let version = parse_version(version_selector)?;
+    let version = parse_version_selector(version_selector)?;
     Ok(reading::ReadRequest {
         version,
         range: requested_range,
@@ -218,11 +220,11 @@ impl SessionContext {
             build_read_request(wire_read, version_selector, state.customer_key.take())?;
         let backend = &*self.server.backend;
         let outcome = match version_selector {
-            VersionSelector::Handle(id) => {
-                let version = self
-                    .authorize_handle(id, access.bucket(), key.as_str())
+            VersionSelector::Handle(handle_id) => {
+                let pinned_version = self
+                    .authorize_handle(handle_id, access.bucket(), key.as_str())
                     .await?;
-                version.read(backend, &read_request).await?
+                pinned_version.read(backend, &read_request).await?
             }
             _ => read_request.head(backend, access, &key).await?,
         };
@@ -236,17 +238,17 @@ impl SessionContext {
                     open_object.range,
                 );
                 let object_metadata = ObjectMetadata::from_open_object(open_object)
-                    .filter_for_requester(access, &self.server.backend.config());
+                    .redact_for_requester(access, &self.server.backend.config());
                 let size = object_metadata.manifest.size;
-                let opened_range = match requested_range {
+                let response_range = match requested_range {
                     ReadRange::Part(_) => opened_range,
                     _ => requested_range
-                        .resolve(size)
+                        .to_byte_range(size)
                         .ok_or(ReadError::InvalidRange { size })?,
                 };
                 Ok(Response::Object {
                     object: self.object_info_without_data(access, &object_metadata, part_count),
-                    range: opened_range,
+                    range: response_range,
                 })
             }
         }
@@ -260,15 +262,15 @@ impl SessionContext {
         object_metadata: &ObjectMetadata,
         part_count: Option<u32>,
     ) -> ObjectInfo {
-        let mut object = to_object_info(object_metadata, part_count);
+        let mut object_info = to_object_info(object_metadata, part_count);
         if !may_reveal_checksums(
             &*self.server.backend,
             access,
             object_metadata.attributes.encryption.as_deref(),
         ) {
-            object.checksums.clear();
+            object_info.checksums.clear();
         }
-        object
+        object_info
     }
 
     pub(super) async fn get(
@@ -307,11 +309,11 @@ impl SessionContext {
             build_read_request(wire_read, version_selector, state.customer_key.take())?;
         let backend = &*self.server.backend;
         let outcome = match version_selector {
-            VersionSelector::Handle(id) => {
-                let version = self
-                    .authorize_handle(id, access.bucket(), key.as_str())
+            VersionSelector::Handle(handle_id) => {
+                let pinned_version = self
+                    .authorize_handle(handle_id, access.bucket(), key.as_str())
                     .await?;
-                version.read(backend, &read_request).await?
+                pinned_version.read(backend, &read_request).await?
             }
             _ => read_request.get(backend, access, &key).await?,
         };
@@ -354,7 +356,7 @@ impl SessionContext {
             attributes,
             version_id,
         }
-        .filter_for_requester(access, &self.server.backend.config());
+        .redact_for_requester(access, &self.server.backend.config());
         Ok((
             Response::Read {
                 object: to_object_info(
@@ -449,7 +451,7 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> Result<PutResult, Rejection> {
         let expected_digests = ExpectedDigests::from_content(&content, default_checksum_kind)?;
-        let mut body = Body::open(self, content, expected_digests, state)?;
+        let mut body = IncomingBody::open(self, content, expected_digests, state)?;
         let store_result = write_encryption
             .store(&*self.server.backend, access, destination, &mut body)
             .await;
@@ -470,7 +472,7 @@ impl SessionContext {
         version_selector: VersionSelector<'_>,
     ) -> Result<Response, Rejection> {
         let conditions = metadata::DeleteConditions {
-            object: from_wire_precondition(wire_precondition),
+            precondition: from_wire_precondition(wire_precondition),
             ..Default::default()
         };
         let access = access_request_for_operation(
@@ -480,23 +482,23 @@ impl SessionContext {
             version_selector,
             &Headers::default(),
         );
-        let access =
-            &access.with_condition_keys(condition_keys::from_precondition(&conditions.object));
-        let version = parse_version(version_selector)?;
-        let deletion = DeleteRequest {
+        let access = &access
+            .with_condition_keys(condition_keys::from_precondition(&conditions.precondition));
+        let version = parse_version_selector(version_selector)?;
+        let delete_request = DeleteRequest {
             version,
             conditions,
             ..DeleteRequest::unconditional(object_key(key)?)
         };
         let DeleteOutcome {
             version_id,
-            is_marker,
-        } = delete::delete_one(&*self.server.backend, access, &deletion).await?;
+            is_delete_marker,
+        } = delete::delete_one(&*self.server.backend, access, &delete_request).await?;
         Ok(match version_selector {
             VersionSelector::None => Response::Deleted,
             _ => Response::VersionDeleted {
                 version: version_id.map(|id| id.to_string()),
-                is_marker,
+                is_marker: is_delete_marker,
             },
         })
     }

@@ -67,16 +67,17 @@ impl SessionContext {
         digester: &Digester,
         state: &mut RequestState,
     ) -> Result<bool, Rejection> {
-        let (Some(session), Some(follow_ups)) = (&self.direct_session, &mut state.follow_ups)
+        let (Some(direct_session), Some(follow_ups)) =
+            (&self.direct_session, &mut state.follow_ups)
         else {
             return Ok(false);
         };
-        if !body.start_direct(session.route).await {
+        if !body.start_direct_read(direct_session.route).await {
             return Ok(false);
         }
         let direct_read = DirectRead {
             context: self,
-            session,
+            session: direct_session,
             request_id: state.id,
             follow_ups: Mutex::new(follow_ups),
             digest_kind: match digester {
@@ -88,14 +89,19 @@ impl SessionContext {
             has_any_node_delivered: AtomicBool::new(false),
         };
         let transfer = |stripe| direct_read.transfer_stripe(stripe);
-        Box::pin(for_each_stripe(body, &session.window_permits, transfer)).await?;
+        Box::pin(for_each_stripe(
+            body,
+            &direct_session.window_permits,
+            transfer,
+        ))
+        .await?;
         if direct_read.has_any_node_delivered.load(Ordering::Relaxed) {
             state.transports = TransportSet::direct_read();
         }
         match digester {
             Digester::StoredCrc64(crc) if *crc != direct_read.range_crc.load(Ordering::Relaxed) => {
                 let message = "the object's data does not match its stored checksum";
-                Err(ReadError::Unavailable(message.to_owned()).into())
+                Err(ReadError::ShardsUnavailable(message.to_owned()).into())
             }
             _ => Ok(true),
         }
@@ -127,11 +133,11 @@ impl DirectRead<'_> {
         let to_destination = |grant: &ChunkGrant| match *grant {
             ChunkGrant::Gateway(_) => None,
             ChunkGrant::Node {
-                connection_id: connection,
+                connection_id,
                 remote,
             } => Some(Destination::Connection {
                 session: self.session.offer.ticket.session,
-                connection_id: connection,
+                connection_id,
                 remote,
             }),
         };
@@ -155,25 +161,26 @@ impl DirectRead<'_> {
             }
         }
         for undelivered_indexes in undelivered_chunk_ranges(&digests) {
-            let mut chunk_stream = stripe.read(byte_range(&chunks[undelivered_indexes.clone()]));
+            let mut chunk_stream =
+                stripe.read_through_gateway(byte_range(&chunks[undelivered_indexes.clone()]));
             let mut unsent_data = Bytes::new();
             for index in undelivered_indexes {
                 let ChunkGrant::Gateway(destination) = grants[index] else {
                     return Err(mismatched_grants_error());
                 };
-                let write = self.write_chunk_from_gateway(
+                let write_future = self.write_chunk_from_gateway(
                     &mut *chunk_stream,
                     &mut unsent_data,
                     destination,
                 );
-                digests[index] = Some(write.await?);
+                digests[index] = Some(write_future.await?);
             }
         }
 
         let digests: Vec<[u8; 32]> = digests.into_iter().flatten().collect();
         self.add_to_range_crc(chunks, &digests);
         self.send(&ToClient::Delivered {
-            id: self.request_id,
+            request_id: self.request_id,
             offset: byte_range(chunks).start,
             digests,
         })
@@ -185,15 +192,15 @@ impl DirectRead<'_> {
     async fn announce_nodes(&self, stripe: &dyn DirectStripe) -> Result<(), Rejection> {
         let mut announced_nodes = self.session.announced_nodes.lock().await;
         for (index, chunk) in stripe.chunks().iter().enumerate() {
-            if let Some((node, node_support)) =
+            if let Some((node, connection_details)) =
                 chunk.node.zip(stripe.node_connection_details(index))
-                && announced_nodes.get(&node) != Some(node_support)
+                && announced_nodes.get(&node) != Some(connection_details)
             {
-                let endpoints = self.session.route.endpoints(node_support);
+                let endpoints = self.session.route.usable_endpoints(connection_details);
                 let endpoints = endpoints.take(NODE_ENDPOINTS_MAX).cloned().collect();
                 self.send(&ToClient::NodeEndpoints { node, endpoints })
                     .await?;
-                announced_nodes.insert(node, node_support.clone());
+                announced_nodes.insert(node, connection_details.clone());
             }
         }
         Ok(())
@@ -204,13 +211,10 @@ impl DirectRead<'_> {
         let chunk_lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
         let mut follow_ups = self.follow_ups.lock().await;
         let request_id = self.request_id;
-        self.send(&ToClient::Assign {
-            id: request_id,
-            chunks,
-        })
-        .await?;
+        self.send(&ToClient::Assign { request_id, chunks }).await?;
         let idle_timeout = self.context.server.idle_timeout.scaled();
-        let Ok(Some(FollowUp::Grants(grants))) = timeout(idle_timeout, follow_ups.recv()).await
+        let Ok(Some(FollowUp::DirectReadGrants(grants))) =
+            timeout(idle_timeout, follow_ups.recv()).await
         else {
             // Close the queue, so that late grants are not mistaken for the response to the next
             // `Assign`.
@@ -256,12 +260,12 @@ impl DirectRead<'_> {
         }
         let (digest, final_write) = writer.finish();
         if let Some((data, destination, _permit)) = final_write {
-            let write = self
+            let write_future = self
                 .context
                 .sender
                 .connection
                 .write(data, destination, None);
-            write.await.map_err(connection_lost_error)?;
+            write_future.await.map_err(connection_lost_error)?;
         }
         Ok(digest)
     }
@@ -286,14 +290,15 @@ impl DirectRead<'_> {
 }
 
 fn mismatched_grants_error() -> Rejection {
-    let message = "The memory regions that the client granted do not match the chunks of the direct read.";
+    let message =
+        "The memory regions that the client granted do not match the chunks of the direct read.";
     Rejection::new("InvalidRequest", message)
 }
 
 async fn next_body_bytes(body: &mut dyn BodyStream) -> Result<Bytes, ReadError> {
     let data = body.next().await;
     data.unwrap_or_else(|| {
-        Err(ReadError::Unavailable(
+        Err(ReadError::ShardsUnavailable(
             "the object's data ended before its expected size was reached".to_owned(),
         ))
     })

@@ -6,7 +6,7 @@ use crate::copies::ObjectCopies;
 use crate::handle_limits::HandleUsageTracker;
 use crate::login::{Authenticator, LoginError};
 use crate::memory::{ClientMemory, ClientMemoryManager, user_share_units};
-use crate::session::{Session, wait_for_stop};
+use crate::session::{ClientSession, wait_for_stop};
 use crate::users::{ConnectedUsers, watch_config};
 use crate::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig};
 use futures::future::BoxFuture;
@@ -86,8 +86,7 @@ impl RdmaServer {
             ));
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_pool_bytes) {
-            let message =
-                "the memory per shared-memory (shm) client must be at least 2 MiB and at most half of the memory for all clients";
+            let message = "the memory per shared-memory (shm) client must be at least 2 MiB and at most half of the memory for all clients";
             return Err(RdmaServerError::Config(message));
         }
         let memory_manager = Arc::new(ClientMemoryManager::open(&config)?);
@@ -98,7 +97,7 @@ impl RdmaServer {
             .map_err(|(_, error)| error)?;
         let authenticator = Arc::new(Authenticator::new(backend.clone(), &config.region));
         let server_state = Arc::new(ServerState {
-            key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
+            key_usage_recorder: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
             users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
             handle_usage_tracker: HandleUsageTracker::new(
@@ -112,7 +111,7 @@ impl RdmaServer {
             ),
             idle_timeout: config.idle_timeout,
             shutdown_timeout: config.shutdown_timeout,
-            audit: config.audit.clone(),
+            audit_log: config.audit.clone(),
             request_counters: config.request_counters.clone(),
         });
         let connection_permits = Arc::new(Semaphore::new(config.max_connections));
@@ -184,12 +183,12 @@ impl RdmaServer {
         }
         let unauthenticated_peers =
             UnauthenticatedPeers::new(config.max_unauthenticated_connections);
-        let (mut sessions, mut log_limiter) = (JoinSet::new(), LogLimiter::default());
+        let (mut connection_tasks, mut log_limiter) = (JoinSet::new(), LogLimiter::default());
         loop {
             let incoming = tokio::select! {
                 () = &mut shutdown_signal => break,
                 incoming = incoming_receiver.recv() => incoming,
-                Some(_) = sessions.join_next() => continue,
+                Some(_) = connection_tasks.join_next() => continue,
             };
             let Some(incoming) = incoming else { break };
             let connection_permit = connection_permits.clone().try_acquire_owned().ok();
@@ -205,7 +204,7 @@ impl RdmaServer {
                 {
                     tracing::warn!(repeats, "rejected an RDMA client: {rejection_reason}");
                 }
-                sessions.spawn(incoming.reject());
+                connection_tasks.spawn(incoming.reject());
                 continue;
             };
             let (server_state, authenticator, unauthenticated_peer) = (
@@ -224,7 +223,7 @@ impl RdmaServer {
                 connection_permit,
                 unauthenticated_peer,
             };
-            sessions.spawn(pending_client.authenticate_and_serve(
+            connection_tasks.spawn(pending_client.authenticate_and_serve(
                 incoming,
                 stop_receiver.clone(),
                 config_updates.clone(),
@@ -232,7 +231,7 @@ impl RdmaServer {
         }
         accept_tasks.abort_all();
         let _ = stop_sender.send(true);
-        while sessions.join_next().await.is_some() {}
+        while connection_tasks.join_next().await.is_some() {}
         config_watcher.abort();
         usage_reporter.abort();
     }
@@ -307,11 +306,11 @@ impl PendingClient {
         };
         let Self {
             client_memory,
-            connection_permit: permit,
-            unauthenticated_peer: peer,
+            connection_permit,
+            unauthenticated_peer,
             ..
         } = self;
-        drop(peer);
+        drop(unauthenticated_peer);
         if let Some(session) = session {
             session.run(stop_receiver, config_updates).await;
         }
@@ -319,7 +318,7 @@ impl PendingClient {
         drop(connection);
         // Release the memory before the connection permit, so that the next client to be admitted
         // can use that memory.
-        drop((client_memory, permit));
+        drop((client_memory, connection_permit));
         tracing::debug!(
             authenticated = is_authenticated.load(Ordering::Relaxed),
             "an RDMA client disconnected"
@@ -331,7 +330,7 @@ impl PendingClient {
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
         is_authenticated: &AtomicBool,
-    ) -> Option<Session> {
+    ) -> Option<ClientSession> {
         let (client, session_keys) = match self
             .authenticator
             .authenticate(connection, greetings)
@@ -355,7 +354,7 @@ impl PendingClient {
             }
         };
         is_authenticated.store(true, Ordering::Relaxed);
-        Session::start(
+        ClientSession::start(
             self.server_state.clone(),
             connection.clone(),
             client,

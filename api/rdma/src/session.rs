@@ -14,7 +14,7 @@ use crate::context::{FinalWrite, OccupiedSlot, RequestState, ServerState, Sessio
 use crate::direct::DirectSession;
 use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::handle_table::HandleTable;
-use crate::login::{Client, expired_token_error};
+use crate::login::{AuthenticatedClient, expired_token_error};
 use crate::memory::{ClientAllocator, ClientMemory};
 use crate::slots::RequestSlots;
 use parking_lot::Mutex;
@@ -23,12 +23,12 @@ use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::rejection::{Rejection, Retry, overloaded, slow_down};
+use tenfour_ops::rejection::{Rejection, Retry, slow_down, slow_down_with_reason};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
-    self, CustomerKey, FrameError, FrameVerifier, Operation, REQUESTS_MAX, Request, Response,
-    SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode,
-    VersionSelector, Welcome, slot_body_offset,
+    self, CustomerKey, FrameError, FrameVerifier, OUTSTANDING_REQUESTS_MAX, Operation, Request,
+    Response, SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway,
+    TransferMode, VersionSelector, Welcome, slot_body_offset,
 };
 use tenfour_types::{DecodeError, Scaled};
 use thiserror::Error;
@@ -38,7 +38,7 @@ use tokio::time::{sleep, timeout};
 
 /// Maximum number of a session's requests that are running or waiting to send their response. At
 /// this limit, no more frames are read.
-const REQUEST_TASKS_MAX: usize = 2 * REQUESTS_MAX;
+const REQUEST_TASKS_MAX: usize = 2 * OUTSTANDING_REQUESTS_MAX;
 /// Time that a client has to read the `Closing` message and disconnect.
 const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -46,7 +46,7 @@ const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Debug, Error)]
 enum SessionEndReason {
     #[error("protocol violation by the client: {0}")]
-    Protocol(&'static str),
+    ProtocolViolation(&'static str),
     #[error("the gateway panicked while handling a request from this client")]
     HandlerPanicked,
     #[error("invalid frame: {0}")]
@@ -58,13 +58,13 @@ enum SessionEndReason {
     #[error("RDMA operation failed: {0}")]
     Operation(#[from] OperationError),
     #[error("the gateway terminated the session: {}", .0.message())]
-    Terminated(Rejection),
+    TerminatedByGateway(Rejection),
 }
 
 /// The session of an authenticated client.
-pub(super) struct Session {
+pub(super) struct ClientSession {
     context: Arc<SessionContext>,
-    client: Client,
+    client: AuthenticatedClient,
     frame_verifier: FrameVerifier,
     request_tasks: JoinSet<()>,
     is_stopping: bool,
@@ -97,13 +97,13 @@ fn connection_condition_keys(connection: &Connection) -> Vec<(String, String)> {
     ]
 }
 
-impl Session {
+impl ClientSession {
     /// Sends the welcome message. Returns `None` if the client has disconnected, or its user has
     /// too many connections.
     pub(super) async fn start(
         server: Arc<ServerState>,
         connection: Connection,
-        client: Client,
+        client: AuthenticatedClient,
         session_keys: SessionKeys,
         memory: &ClientMemory,
         accepts_crc64: bool,
@@ -112,7 +112,7 @@ impl Session {
         let sender = MessageSender::new(connection.clone(), session_keys.to_client);
         let Some(user_connection) = server.users.register_connection(&client.accounting_name())
         else {
-            let rejection = overloaded("this user has too many RDMA connections");
+            let rejection = slow_down_with_reason("this user has too many RDMA connections");
             send_close_notice(&sender, rejection).await;
             return None;
         };
@@ -124,7 +124,7 @@ impl Session {
             RequestSlots::create_and_grant(connection.clone(), &allocator);
         let welcome = Welcome {
             slots: granted_slots,
-            requests_max: REQUESTS_MAX as u32,
+            requests_max: OUTSTANDING_REQUESTS_MAX as u32,
             transport: connection.provider().to_string(),
         };
         let direct_session = supports_direct_reads
@@ -181,15 +181,15 @@ impl Session {
         self.request_tasks.shutdown().await;
         self.context.handles.clear();
         match end_reason {
-            SessionEndReason::Terminated(error) => {
+            SessionEndReason::TerminatedByGateway(rejection) => {
                 tracing::info!(
                     connection = connection_id,
-                    reason = error.message(),
+                    reason = rejection.message(),
                     "terminating an RDMA client's session"
                 );
-                send_close_notice(&self.context.sender, error).await;
+                send_close_notice(&self.context.sender, rejection).await;
             }
-            end_reason @ (SessionEndReason::Protocol(_)
+            end_reason @ (SessionEndReason::ProtocolViolation(_)
             | SessionEndReason::HandlerPanicked
             | SessionEndReason::Frame(_)
             | SessionEndReason::Decode(_)) => {
@@ -232,37 +232,39 @@ impl Session {
                 // watch channel may be older than the one that this session logged in with.
                 Ok(()) = config_updates.changed() => {
                     config_updates.mark_unchanged();
-                    self.check_still_authorized(&self.context.server.backend.config())
+                    self.check_credentials_still_valid(&self.context.server.backend.config())
                 }
-                () = &mut session_lifetime_timer => Err(SessionEndReason::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
-                () = &mut credential_expiry_timer => Err(SessionEndReason::Terminated(expired_token_error())),
+                () = &mut session_lifetime_timer => Err(SessionEndReason::TerminatedByGateway(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
+                () = &mut credential_expiry_timer => Err(SessionEndReason::TerminatedByGateway(expired_token_error())),
                 () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
                     self.is_stopping = true;
                     shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.server.shutdown_timeout.scaled());
                     Ok(())
                 }
-                () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEndReason::Terminated(shutting_down_error())),
+                () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEndReason::TerminatedByGateway(shutting_down_error())),
             };
             if let Err(end_reason) = result {
                 return end_reason;
             }
             if self.is_stopping && self.request_tasks.is_empty() {
-                return SessionEndReason::Terminated(shutting_down_error());
+                return SessionEndReason::TerminatedByGateway(shutting_down_error());
             }
         }
     }
 
     /// Fails, which ends the session, if the client's credentials are no longer valid.
-    fn check_still_authorized(&self, config: &Config) -> Result<(), SessionEndReason> {
+    fn check_credentials_still_valid(&self, config: &Config) -> Result<(), SessionEndReason> {
         self.client
             .check_still_valid(config)
-            .map_err(|error| SessionEndReason::Terminated(error.into()))
+            .map_err(|error| SessionEndReason::TerminatedByGateway(error.into()))
     }
 
     fn handle_frame(&mut self, frame: &[u8]) -> Result<(), SessionEndReason> {
         let (message, trailing_bytes) = self.frame_verifier.open(frame)?;
         if !trailing_bytes.is_empty() {
-            return Err(SessionEndReason::Protocol("trailing bytes after a message"));
+            return Err(SessionEndReason::ProtocolViolation(
+                "trailing bytes after a message",
+            ));
         }
         match native::request::decode(message)? {
             ToGateway::Request { request, .. }
@@ -270,35 +272,47 @@ impl Session {
             | ToGateway::DirectRequest { request, .. }
                 if has_inline_body(&request.operation) =>
             {
-                Err(SessionEndReason::Protocol(
+                Err(SessionEndReason::ProtocolViolation(
                     "a PUT declares inline data, but was not sent in a request slot",
                 ))
             }
-            ToGateway::Request { id, request } => self.handle_request(id, (request, None), None),
-            ToGateway::RequestWithKey { id, request, key } => {
-                self.handle_request(id, (request, Some(key)), None)
+            ToGateway::Request {
+                request_id,
+                request,
+            } => self.handle_request(request_id, (request, None), None),
+            ToGateway::RequestWithKey {
+                request_id,
+                request,
+                key,
+            } => self.handle_request(request_id, (request, Some(key)), None),
+            ToGateway::DirectRequest {
+                request_id,
+                request,
+            } => {
+                let follow_up_kind = FollowUpKind::for_operation(&request.operation);
+                let follow_up_kind = follow_up_kind.unwrap_or(FollowUpKind::DirectReadGrants);
+                self.spawn_request(request_id, (request, None), None, Some(follow_up_kind))
             }
-            ToGateway::DirectRequest { id, request } => {
-                let kind = FollowUpKind::for_operation(&request.operation);
-                let kind = kind.unwrap_or(FollowUpKind::Grants);
-                self.spawn_request(id, (request, None), None, Some(kind))
+            ToGateway::Grants { request_id, grants } => {
+                self.handle_follow_up(request_id, FollowUp::DirectReadGrants(grants))
             }
-            ToGateway::Grants { id, grants } => self.handle_follow_up(id, FollowUp::Grants(grants)),
             ToGateway::Written {
-                id,
-                chunk_number: chunk,
-            } => self.handle_follow_up(id, FollowUp::ChunkWritten(chunk)),
-            ToGateway::MoreParts { id, parts } => self.handle_follow_up(id, FollowUp::Parts(parts)),
-            ToGateway::ReadItems { id, items } => {
-                self.handle_follow_up(id, FollowUp::ReadItems(items))
+                request_id,
+                chunk_number,
+            } => self.handle_follow_up(request_id, FollowUp::ChunkWritten(chunk_number)),
+            ToGateway::MoreParts { request_id, parts } => {
+                self.handle_follow_up(request_id, FollowUp::Parts(parts))
             }
-            ToGateway::WriteItems { id, items } => {
-                self.handle_follow_up(id, FollowUp::WriteItems(items))
+            ToGateway::ReadItems { request_id, items } => {
+                self.handle_follow_up(request_id, FollowUp::ReadItems(items))
+            }
+            ToGateway::WriteItems { request_id, items } => {
+                self.handle_follow_up(request_id, FollowUp::WriteItems(items))
             }
             ToGateway::MoreEntries {
-                id,
+                request_id,
                 message_count: message_credits,
-            } => self.handle_follow_up(id, FollowUp::ListingCredit(message_credits)),
+            } => self.handle_follow_up(request_id, FollowUp::ListingCredit(message_credits)),
         }
     }
 
@@ -308,21 +322,29 @@ impl Session {
         frame_len: u32,
     ) -> Result<(), SessionEndReason> {
         let sealed_slot = self.context.request_slots.seal(slot_index).await;
-        let sealed_slot = sealed_slot.ok_or(SessionEndReason::Protocol(
+        let sealed_slot = sealed_slot.ok_or(SessionEndReason::ProtocolViolation(
             "the client wrote to a request slot that was not granted to it",
         ))?;
-        let frame = sealed_slot
-            .get(..frame_len as usize)
-            .ok_or(SessionEndReason::Protocol(
-                "the client's write is larger than the request slot",
-            ))?;
+        let frame =
+            sealed_slot
+                .get(..frame_len as usize)
+                .ok_or(SessionEndReason::ProtocolViolation(
+                    "the client's write is larger than the request slot",
+                ))?;
         let (message, _) = self.frame_verifier.open(frame)?;
         let body_start = slot_body_offset(message.len());
         let (request_id, request, customer_key) = match native::request::decode(message)? {
-            ToGateway::Request { id, request } => (id, request, None),
-            ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
+            ToGateway::Request {
+                request_id,
+                request,
+            } => (request_id, request, None),
+            ToGateway::RequestWithKey {
+                request_id,
+                request,
+                key,
+            } => (request_id, request, Some(key)),
             _ => {
-                return Err(SessionEndReason::Protocol(
+                return Err(SessionEndReason::ProtocolViolation(
                     "the client wrote a message other than a request to a request slot",
                 ));
             }
@@ -333,7 +355,7 @@ impl Session {
             0..0
         };
         if content_range.start > content_range.end {
-            return Err(SessionEndReason::Protocol(
+            return Err(SessionEndReason::ProtocolViolation(
                 "the request in the slot is truncated",
             ));
         }
@@ -376,12 +398,14 @@ impl Session {
         };
         {
             let mut in_flight_requests = self.context.in_flight_requests.lock();
-            if in_flight_requests.len() >= REQUESTS_MAX {
-                return Err(SessionEndReason::Protocol("the client has more requests in flight than the welcome message allows"));
+            if in_flight_requests.len() >= OUTSTANDING_REQUESTS_MAX {
+                return Err(SessionEndReason::ProtocolViolation(
+                    "the client has more requests in flight than the welcome message allows",
+                ));
             }
             match in_flight_requests.entry(request_id) {
                 Entry::Occupied(_) => {
-                    return Err(SessionEndReason::Protocol(
+                    return Err(SessionEndReason::ProtocolViolation(
                         "the request id is already in use",
                     ));
                 }
@@ -397,10 +421,12 @@ impl Session {
                 ..RequestState::new(request_id, occupied_slot)
             };
             if request.bucket == native::batch::PROBE_BUCKET_NAME {
-                return context.finish(state, Ok(Response::BatchDone), None).await;
+                return context
+                    .finish_request(state, Ok(Response::BatchDone), None)
+                    .await;
             }
             if let Err(error) = context.start_request(&mut state, &request) {
-                return context.finish(state, Err(error), None).await;
+                return context.finish_request(state, Err(error), None).await;
             }
             let Ok(request_permit) = context
                 .user_connection
@@ -408,19 +434,19 @@ impl Session {
                 .clone()
                 .try_acquire_owned()
             else {
-                return context.finish(state, Err(slow_down()), None).await;
+                return context.finish_request(state, Err(slow_down()), None).await;
             };
             if is_stopping {
                 return context
-                    .finish(state, Err(shutting_down_error()), None)
+                    .finish_request(state, Err(shutting_down_error()), None)
                     .await;
             }
             match context.validate_customer_key(&request, customer_key) {
                 Ok(customer_key) => state.customer_key = customer_key,
-                Err(error) => return context.finish(state, Err(error), None).await,
+                Err(error) => return context.finish_request(state, Err(error), None).await,
             }
-            let (result, final_write) = context.dispatch(request, &mut state).await;
-            context.finish(state, result, final_write).await;
+            let (result, final_write) = context.dispatch_request(request, &mut state).await;
+            context.finish_request(state, result, final_write).await;
             drop(request_permit);
         };
         self.request_tasks.spawn(task);
@@ -433,18 +459,22 @@ impl Session {
         follow_up: FollowUp,
     ) -> Result<(), SessionEndReason> {
         match self.context.in_flight_requests.lock().get(&request_id) {
-            Some(Some((kind, _))) if !kind.accepts(&follow_up) => Err(SessionEndReason::Protocol(
-                "wrong kind of follow-up message for this request",
-            )),
+            Some(Some((kind, _))) if !kind.accepts(&follow_up) => {
+                Err(SessionEndReason::ProtocolViolation(
+                    "wrong kind of follow-up message for this request",
+                ))
+            }
             Some(Some((_, sender))) => match sender.try_send(follow_up) {
                 // A closed queue means that the request needs no more input, and is about to
                 // respond.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
-                Err(mpsc::error::TrySendError::Full(_)) => Err(SessionEndReason::Protocol(
-                    "too many follow-up messages for a request",
-                )),
+                Err(mpsc::error::TrySendError::Full(_)) => {
+                    Err(SessionEndReason::ProtocolViolation(
+                        "too many follow-up messages for a request",
+                    ))
+                }
             },
-            Some(None) => Err(SessionEndReason::Protocol(
+            Some(None) => Err(SessionEndReason::ProtocolViolation(
                 "follow-up message for a request that accepts none",
             )),
             // The request is no longer in flight: it was rejected while the client was sending this
@@ -455,7 +485,7 @@ impl Session {
 }
 
 impl SessionContext {
-    async fn dispatch(
+    async fn dispatch_request(
         &self,
         request: Request,
         state: &mut RequestState,
@@ -563,14 +593,14 @@ impl SessionContext {
                 parts,
                 precondition,
                 checksum,
-                full_object,
+                full_object: is_full_object_checksum,
                 size,
             } => {
                 let params = super::uploads::CompleteUploadParams {
                     part_count: count,
                     precondition,
                     checksum,
-                    is_full_object_checksum: full_object,
+                    is_full_object_checksum,
                     size,
                 };
                 Box::pin(self.complete_upload(
@@ -604,9 +634,9 @@ fn shutting_down_error() -> Rejection {
     Rejection::new("ServiceUnavailable", SHUTTING_DOWN_MESSAGE).with_retry(Retry::Later)
 }
 
-async fn send_close_notice(sender: &MessageSender, error: Rejection) {
+async fn send_close_notice(sender: &MessageSender, rejection: Rejection) {
     let notice_future = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
-        sender.send(&ToClient::Closing(error.into())).await?;
+        sender.send(&ToClient::Closing(rejection.into())).await?;
         // The client disconnects once it has read the notice.
         sender.connection.closed().await;
         Ok::<_, OperationError>(())
@@ -618,5 +648,5 @@ async fn send_close_notice(sender: &MessageSender, error: Rejection) {
 
 /// Returns when the server is asked to stop, or is dropped.
 pub(super) async fn wait_for_stop(stop_receiver: &mut watch::Receiver<bool>) {
-    let _ = stop_receiver.wait_for(|stop| *stop).await;
+    let _ = stop_receiver.wait_for(|should_stop| *should_stop).await;
 }

@@ -34,7 +34,7 @@ impl RequestSlots {
         };
         let mut granted_slots = Vec::new();
         for index in 0..REQUEST_SLOTS_MAX {
-            let Some(mut buffer) = allocator.try_lease_slot(REQUEST_SLOT_BYTES) else {
+            let Some(mut buffer) = allocator.try_lease_request_slot(REQUEST_SLOT_BYTES) else {
                 break;
             };
             // Zero the buffer, which may hold other clients' data. Once is enough, because from now
@@ -48,11 +48,11 @@ impl RequestSlots {
 
     /// Revokes the client's access to a slot, and returns the slot's buffer. Returns `None` if the
     /// slot is not currently granted.
-    pub(super) async fn seal(&self, index: u32) -> Option<SealedBuffer> {
+    pub(super) async fn seal(&self, slot_index: u32) -> Option<SealedBuffer> {
         let grant = self
             .grants
             .lock()
-            .get_mut(usize::try_from(index).ok()?)?
+            .get_mut(usize::try_from(slot_index).ok()?)?
             .take()?;
         Some(grant.seal().await)
     }

@@ -34,8 +34,10 @@ pub(super) struct CompleteUploadParams {
 }
 
 /// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
-fn parse_upload_id(upload_id: &str) -> Result<UploadId, Rejection> {
-    upload_id.parse().map_err(|_| OpError::NoSuchUpload.into())
+fn parse_upload_id(upload_id_text: &str) -> Result<UploadId, Rejection> {
+    upload_id_text
+        .parse()
+        .map_err(|_| OpError::NoSuchUpload.into())
 }
 
 impl SessionContext {
@@ -44,10 +46,10 @@ impl SessionContext {
         access_request: &AccessRequest,
         key: &str,
         mut headers: Headers,
-        checksum_options: Option<(ChecksumKind, bool)>,
+        checksum_setting: Option<(ChecksumKind, bool)>,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        match checksum_options {
+        match checksum_setting {
             Some((kind, true)) if !is_combinable(kind) => {
                 let message = "A full-object checksum is supported only for CRC algorithms.";
                 return Err(Rejection::new("InvalidRequest", message));
@@ -81,7 +83,7 @@ impl SessionContext {
             &key,
             headers,
             &write_encryption,
-            checksum_options,
+            checksum_setting,
         )
         .await?;
         Ok(Response::UploadCreated {
@@ -133,8 +135,8 @@ impl SessionContext {
         .await?;
         let destination = WriteDestination::Part {
             key,
-            upload: upload_id,
-            number: part_number,
+            upload_id,
+            part_number,
         };
         let put_result = self
             .receive_and_store_body(
@@ -185,9 +187,9 @@ impl SessionContext {
         let complete_request = CompleteUploadRequest {
             parts: all_parts.into_iter().map(to_listed_part).collect(),
             precondition,
-            checksum: params.checksum,
+            expected_checksum: params.checksum,
             is_full_object_checksum: params.is_full_object_checksum,
-            size: params.size,
+            expected_size: params.size,
         };
         let completed_upload = upload::complete(
             &*self.server.backend,

@@ -13,7 +13,7 @@ use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 /// Writes a GET's data into the client's memory. The data is copied once into buffers of registered
 /// memory (chunks), and hashed there. Each chunk is sent with one RDMA WRITE.
 pub(crate) struct ClientMemoryWriter<'a> {
-    context: &'a SessionContext,
+    session: &'a SessionContext,
     destination: Option<Remote>,
     total_bytes: u64,
     /// Bytes copied into chunks, including the current one.
@@ -33,13 +33,13 @@ struct OutgoingChunk {
 
 impl<'a> ClientMemoryWriter<'a> {
     pub(crate) fn new(
-        context: &'a SessionContext,
+        session: &'a SessionContext,
         destination: Option<Remote>,
         total_bytes: u64,
         digester: Digester,
     ) -> Self {
         Self {
-            context,
+            session,
             destination,
             total_bytes,
             copied_bytes: 0,
@@ -56,7 +56,7 @@ impl<'a> ClientMemoryWriter<'a> {
     pub(crate) async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
         while !data.is_empty() {
             if self.remaining_bytes() == 0 {
-                return Err(ReadError::Unavailable(
+                return Err(ReadError::ShardsUnavailable(
                     "the object has more bytes than expected".to_owned(),
                 )
                 .into());
@@ -97,7 +97,7 @@ impl<'a> ClientMemoryWriter<'a> {
         let destination_offset = self.copied_bytes;
         loop {
             if self.pending_writes.len() < GRANTED_CHUNKS_MAX
-                && let Some((buffer, permit)) = self.context.allocator.try_lease(chunk_len)
+                && let Some((buffer, permit)) = self.session.allocator.try_lease(chunk_len)
             {
                 return Ok(OutgoingChunk {
                     buffer,
@@ -108,7 +108,7 @@ impl<'a> ClientMemoryWriter<'a> {
             }
             let Some((completion, permit)) = self.pending_writes.pop_front() else {
                 let (buffer, permit) = self
-                    .context
+                    .session
                     .allocator
                     .lease(chunk_len)
                     .await
@@ -129,14 +129,14 @@ impl<'a> ClientMemoryWriter<'a> {
         let Some(destination) = self.chunk_destination(&chunk) else {
             return Err(connection_lost_error(OperationError::LocalProtection));
         };
-        let completion = self
-            .context
+        let post_result = self
+            .session
             .sender
             .connection
             .post_write(chunk.buffer.freeze(), destination, None)
             .await;
         self.pending_writes
-            .push_back((completion.map_err(connection_lost_error)?, chunk.permit));
+            .push_back((post_result.map_err(connection_lost_error)?, chunk.permit));
         Ok(())
     }
 

@@ -37,12 +37,12 @@ pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
     }
     let code =
         S3ErrorCode::from_bytes(rejection.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
-    let mut error = S3Error::with_message(code, rejection.message().to_owned());
+    let mut s3_error = S3Error::with_message(code, rejection.message().to_owned());
     if let Some(status) = rejection
-        .status()
+        .status_override()
         .and_then(|status| StatusCode::from_u16(status).ok())
     {
-        error.set_status_code(status);
+        s3_error.set_status_code(status);
     }
     if !rejection.headers().is_empty() {
         // `set_headers` replaces the headers that the S3 library would send, so include the content
@@ -52,13 +52,13 @@ pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
         let extra_headers = extra_headers
             .filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
         let headers = base_headers.into_iter().chain(extra_headers);
-        error.set_headers(
+        s3_error.set_headers(
             headers
                 .map(|(name, value)| (HeaderName::from_static(name), value))
                 .collect(),
         );
     }
-    error
+    s3_error
 }
 
 /// Response header with a bucket's region.
@@ -134,7 +134,7 @@ mod tests {
             ("SlowDown", 503),
         );
         assert_code_and_status(
-            s3_code_and_status(WriteError::Unavailable(String::new())),
+            s3_code_and_status(WriteError::DisksUnavailable(String::new())),
             ("ServiceUnavailable", 503),
         );
         assert_code_and_status(s3_code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
@@ -207,7 +207,10 @@ mod tests {
 
     #[test]
     fn retryable_errors_have_retry_after() {
-        for error in [WriteError::Overloaded, WriteError::Metadata("gone".into())] {
+        for error in [
+            WriteError::Overloaded,
+            WriteError::MetadataUnavailable("gone".into()),
+        ] {
             let error = to_s3_error(error);
             assert_eq!(error.headers().unwrap().get("retry-after").unwrap(), "1");
         }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri};
-use tenfour_ops::checksum::KINDS;
+use tenfour_ops::checksum::ALL_KINDS;
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{decode_continuation_token, encode_continuation_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
@@ -103,7 +103,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
             ),
             Ok((data, trailers.clone()))
         );
-        for kind in KINDS {
+        for kind in ALL_KINDS {
             assert!(
                 parse_trailer_checksum(kind, &trailers)
                     .map_or(true, |checksum| checksum.value.len() == kind.bytes())
@@ -128,10 +128,10 @@ fn decode_in_frames(
     for end in frame_ends {
         let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
         start = end;
-        while let DecodeStep::Data(available_bytes) = decoder.step(&mut frame)? {
-            let chunk_data = frame.split_to(available_bytes);
+        while let DecodeStep::Data(data_len) = decoder.step(&mut frame)? {
+            let chunk_data = frame.split_to(data_len);
             data.extend_from_slice(&chunk_data);
-            decoder.consume(&chunk_data)?;
+            decoder.consume_data(&chunk_data)?;
         }
     }
     decoder.finish()?;
@@ -147,13 +147,13 @@ pub fn request(bytes: &[u8]) -> bool {
         return false;
     };
     let domain = || Some("s3.example".to_owned());
-    let rules = |sigv2| RequestRules {
+    let rules_with_sigv2 = |sigv2| RequestRules {
         region: "us-east-1".into(),
         sigv2,
         domain: domain(),
     };
     let [v2_disabled, v2_presigned_only, v2_enabled] = [SigV2::Off, SigV2::Presigned, SigV2::On]
-        .map(|sigv2| admit_request(&mut parts.clone(), &rules(sigv2)).ok());
+        .map(|sigv2_mode| admit_request(&mut parts.clone(), &rules_with_sigv2(sigv2_mode)).ok());
     for admitted_request in [&v2_disabled, &v2_presigned_only, &v2_enabled]
         .into_iter()
         .flatten()
@@ -290,8 +290,10 @@ fn run_header_parsers(parts: &Parts) {
             "the normalized URI still has a signature parameter: {uri}"
         );
     }
-    if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
-        assert!(expected.checksum.is_none() || expected.trailer_checksum_kind.is_none());
+    if let Ok(expected_digests) = ExpectedDigests::from_headers(&parts.headers) {
+        assert!(
+            expected_digests.checksum.is_none() || expected_digests.trailer_checksum_kind.is_none()
+        );
     }
     if let Some(text) = parts
         .headers
@@ -320,13 +322,16 @@ pub fn form(bytes: &[u8]) -> bool {
         FormFileScanner::new(form.boundary),
         FormFileScanner::new(form.boundary),
     );
-    let file: Vec<u8> = form
-        .file
+    let bytewise_file_data: Vec<u8> = form
+        .remaining_input
         .chunks(1)
         .flat_map(|byte| bytewise_scanner.push(byte))
         .collect();
-    assert_eq!(unsplit_scanner.push(form.file), file);
-    assert_eq!(unsplit_scanner.size(), bytewise_scanner.size());
+    assert_eq!(
+        unsplit_scanner.push(form.remaining_input),
+        bytewise_file_data
+    );
+    assert_eq!(unsplit_scanner.file_size(), bytewise_scanner.file_size());
     true
 }
 
@@ -374,9 +379,9 @@ pub fn text(bytes: &[u8]) -> bool {
         );
         true
     });
-    let mut checksums = KINDS
+    let mut checksums = ALL_KINDS
         .into_iter()
-        .filter_map(|kind| expected::parse(kind, bytes));
+        .filter_map(|kind| expected::parse_base64_checksum(kind, bytes));
     let is_checksum = checksums.any(|checksum| {
         assert_eq!(
             expected::to_header_value(&checksum),
@@ -408,7 +413,8 @@ mod tests {
     /// any trailers are signed.
     fn signed_fuzz_input(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let signer = ChunkVerifier::new(SECRET_KEY, AMZ_DATE, CREDENTIAL_SCOPE, SEED_SIGNATURE);
-        let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
+        let sign =
+            |string_to_sign: String| hex::encode(signer.key().sign(string_to_sign.as_bytes()));
         let empty_hash = sha256_hex(b"");
         let (mut input, mut previous_signature) = (vec![9, 90, 40, 200], SEED_SIGNATURE.to_owned());
         for chunk in chunks {
@@ -542,14 +548,14 @@ mod tests {
     fn xml_documents_round_trip() {
         let delete_xml = "<?xml version=\"1.0\"?>\n<Delete xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Quiet>1</Quiet>\
                       <Object><Key>a<![CDATA[&]]>b&#13;&lt;</Key></Object></Delete>";
-        let parts_xml = "<s3:CompletedMultipartUpload xmlns:s3=\"a\"><s3:Part><s3:PartNumber> 1 </s3:PartNumber><s3:ETag>&quot;a&quot;</s3:ETag>\
+        let complete_upload_xml = "<s3:CompletedMultipartUpload xmlns:s3=\"a\"><s3:Part><s3:PartNumber> 1 </s3:PartNumber><s3:ETag>&quot;a&quot;</s3:ETag>\
                      </s3:Part></s3:CompletedMultipartUpload>";
-        let bucket_xml =
+        let create_bucket_xml =
             "<CreateBucketConfiguration><LocationConstraint/></CreateBucketConfiguration>";
         let seeds = [
             ("delete", delete_xml),
-            ("parts", parts_xml),
-            ("bucket", bucket_xml),
+            ("parts", complete_upload_xml),
+            ("bucket", create_bucket_xml),
         ];
         replay(
             "gateway_xml",

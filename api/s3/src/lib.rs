@@ -26,7 +26,7 @@ mod service;
 pub use request::host::{DomainError, validate_domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
-pub use server::listen_socket::{ListenSocket, ServeError};
+pub use server::listen_socket::{ListenSocket, ServerStartError};
 pub use server::proxies::{InvalidProxyError, TrustedProxies};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};

@@ -25,7 +25,7 @@ impl Query {
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
-            .find(|(key, _)| key == name)
+            .find(|(parameter_name, _)| parameter_name == name)
             .map(|(_, value)| value.as_str())
     }
 

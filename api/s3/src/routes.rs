@@ -12,13 +12,13 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the non-S3 routes for one listening socket.
 pub trait RouteProvider: Sync {
-    /// Creates the routes of the IAM, STS and admin APIs. They share `key_usage` with the S3 API,
+    /// Creates the routes of the IAM, STS and admin APIs. They share `key_usage_recorder` with the S3 API,
     /// so that each use of an access key is recorded once.
-    fn api_routes(
+    fn admin_api_routes(
         &self,
-        key_usage: KeyUsageRecorder,
+        key_usage_recorder: KeyUsageRecorder,
         http_config: &HttpConfig,
-    ) -> Box<dyn ApiRoutes>;
+    ) -> Box<dyn AdminApiRoutes>;
     /// Returns the console's routes, or `None` if this is not the console listener.
     fn console_routes(&self, http_config: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
@@ -26,20 +26,20 @@ pub trait RouteProvider: Sync {
 /// The IAM, STS and admin APIs. They authenticate requests themselves, and bypass S3's request
 /// validation.
 #[async_trait::async_trait]
-pub trait ApiRoutes: Send + Sync {
+pub trait AdminApiRoutes: Send + Sync {
     /// Whether the request is for these routes.
     fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool;
-    /// Handles a request for which [`ApiRoutes::matches`] returned true.
+    /// Handles a request for which [`AdminApiRoutes::matches`] returned true.
     async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection>;
 }
 
 /// The web console's pages, which are served without authentication or auditing.
 #[async_trait::async_trait]
 pub trait ConsoleRoutes: Send + Sync {
-    /// Serves a console page, or returns `None` to pass the request on to [`ApiRoutes`] or S3.
+    /// Serves a console page, or returns `None` to pass the request on to [`AdminApiRoutes`] or S3.
     /// `is_tls` says whether the client connected over TLS, either directly or to a trusted proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
-    /// Adds sandbox headers to a response from S3 or [`ApiRoutes`], so that stored objects cannot
+    /// Adds sandbox headers to a response from S3 or [`AdminApiRoutes`], so that stored objects cannot
     /// run scripts in the console's origin.
     fn add_sandbox_headers(&self, headers: &mut HeaderMap);
 }

@@ -85,7 +85,7 @@ fn measure_decrypt() -> Result<f64> {
         let decryptor = key.extent_decryptor(&extent);
         for (package_number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
             decryptor
-                .open(package_number, package, &mut plaintext)
+                .decrypt_package(package_number, package, &mut plaintext)
                 .context(
                     "the cipher benchmark failed to decrypt data that it had just encrypted",
                 )?;

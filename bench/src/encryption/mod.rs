@@ -9,7 +9,7 @@ mod cipher;
 mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
-use super::load::{self, Measurement, ObjectSet, Operation};
+use super::load::{self, LoadMeasurement, ObjectSet, Operation};
 use super::processes::MeasuredProcesses;
 use super::transport::{Transport, Worker};
 use anyhow::{Context, Result, bail};
@@ -26,7 +26,7 @@ use tenfour_types::WireEncryption;
 /// CPU time accounting.
 const RUN_DURATION: Duration = Duration::from_secs(1);
 /// Maximum total size of the objects that the benchmark stores in each bucket.
-const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);
+const STORED_BYTES_MAX: ByteSize = ByteSize::from_mib(1024);
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
     <SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
@@ -62,12 +62,12 @@ struct BucketLoad {
 /// unencrypted bucket, then for the encrypted one.
 struct OperationResults {
     operation: Operation,
-    transport: String,
-    measurements_by_round: Vec<[Measurement; 2]>,
+    transport_name: String,
+    measurements_by_round: Vec<[LoadMeasurement; 2]>,
 }
 
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
-    let (min_size, max_size) = (ByteSize(1), ByteSize::mib(1024));
+    let (min_size, max_size) = (ByteSize(1), ByteSize::from_mib(1024));
     if !(min_size..=max_size).contains(&arguments.size) {
         bail!(
             "invalid --size {}: must be between {min_size} and {max_size}",
@@ -75,7 +75,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
         );
     }
     let plain_gateway = BenchGateway::resolve(&arguments.gateway)?;
-    if plain_gateway.processes.is_empty() {
+    if plain_gateway.server_processes.is_empty() {
         bail!(
             "no processes to measure: pass --data DIR for a cluster on this machine, or the \
              gateway's process id with --pids"
@@ -93,7 +93,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     {
         let empty_results = |operation| OperationResults {
             operation,
-            transport: transport_pair.0.name.clone(),
+            transport_name: transport_pair.0.name.clone(),
             measurements_by_round: Vec::new(),
         };
         results_by_transport.push([Operation::Put, Operation::Get].map(empty_results));
@@ -105,16 +105,16 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let (progress_bar, mut cipher_throughputs) =
         (ProgressBar::new(arguments.rounds.into()), Vec::new());
     for round_index in progress_bar.wrap_iter(0..arguments.rounds) {
-        for (transport_results, loads_by_transport) in
+        for (transport_results, bucket_loads) in
             results_by_transport.iter_mut().zip(&mut loads_by_transport)
         {
             for operation_results in transport_results {
                 operation_results.measurements_by_round.push(
-                    run_alternating(
-                        loads_by_transport,
+                    run_both_loads(
+                        bucket_loads,
                         operation_results.operation,
                         round_index,
-                        &plain_gateway.processes,
+                        &plain_gateway.server_processes,
                     )
                     .await?,
                 );
@@ -123,7 +123,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
         cipher_throughputs.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
     }
     progress_bar.finish_and_clear();
-    let report = report::Report::new(
+    let report = report::EncryptionReport::new(
         results_by_transport.as_flattened(),
         &cipher_throughputs,
         arguments.size,
@@ -195,12 +195,12 @@ async fn connect_transports(
 
 /// Runs the unencrypted load and the encrypted load, and returns their measurements in that order.
 /// Which of them runs first alternates from one round to the next.
-async fn run_alternating(
+async fn run_both_loads(
     [plain_load, encrypted_load]: &mut [BucketLoad; 2],
     operation: Operation,
     round_index: u32,
     processes: &MeasuredProcesses,
-) -> Result<[Measurement; 2]> {
+) -> Result<[LoadMeasurement; 2]> {
     if round_index.is_multiple_of(2) {
         return Ok([
             plain_load.run(operation, processes).await?,
@@ -223,20 +223,21 @@ impl BucketLoad {
             arguments.size,
         );
         let objects = objects.limited_to(STORED_BYTES_MAX);
-        let mut load = Self {
+        let mut bucket_load = Self {
             objects,
             workers: transport.create_workers(arguments.concurrency.into()),
         };
-        load.run(Operation::Put, &MeasuredProcesses::default())
+        bucket_load
+            .run(Operation::Put, &MeasuredProcesses::default())
             .await?;
-        Ok(load)
+        Ok(bucket_load)
     }
 
     async fn run(
         &mut self,
         operation: Operation,
         processes: &MeasuredProcesses,
-    ) -> Result<Measurement> {
+    ) -> Result<LoadMeasurement> {
         let workers = std::mem::take(&mut self.workers);
         let (measurement, workers) =
             load::run(operation, &self.objects, workers, RUN_DURATION, processes).await?;

@@ -2,7 +2,7 @@
 
 use super::OperationResults;
 use super::cipher::CipherThroughput;
-use crate::load::Measurement;
+use crate::load::LoadMeasurement;
 use crate::processes::GATEWAY_ROLE;
 use serde::Serialize;
 use tenfour_daemon::table;
@@ -10,7 +10,7 @@ use tenfour_report::units::ByteSize;
 
 /// Medians over the rounds. If OpenSSL is not installed, the values that depend on it are `None`.
 #[derive(Serialize)]
-pub(super) struct Report {
+pub(super) struct EncryptionReport {
     object_bytes: u64,
     /// Single-core throughput.
     encrypt_gb_per_s: f64,
@@ -38,7 +38,7 @@ struct ReportRow {
     added_by_openssl: Option<f64>,
 }
 
-impl Report {
+impl EncryptionReport {
     /// `cipher_throughputs` has one entry for each round.
     pub(super) fn new(
         operation_results: &[OperationResults],
@@ -63,7 +63,7 @@ impl Report {
                     .map(|throughput| throughput.decrypt_bytes_per_second / 1e9),
             ),
             openssl_gb_per_s: openssl_rates
-                .map(|cipher_throughputs| median(cipher_throughputs.iter().map(|rate| rate / 1e9))),
+                .map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
             rows: operation_results
                 .iter()
                 .map(|results| ReportRow::new(results, openssl_rates, object_size.0 as f64))
@@ -119,16 +119,17 @@ impl Report {
 
 impl ReportRow {
     fn new(results: &OperationResults, openssl_rates: Option<&[f64]>, object_bytes: f64) -> Self {
-        let median_of = |bucket_index: usize, metric: &dyn Fn(&Measurement) -> f64| {
+        let median_of = |bucket_index: usize, read_metric: &dyn Fn(&LoadMeasurement) -> f64| {
             median(
                 results
                     .measurements_by_round
                     .iter()
-                    .map(|pair| metric(&pair[bucket_index])),
+                    .map(|pair| read_metric(&pair[bucket_index])),
             )
         };
-        let mb_per_s =
-            |measurement: &Measurement| measurement.operations_per_second() * object_bytes / 1e6;
+        let mb_per_s = |measurement: &LoadMeasurement| {
+            measurement.operations_per_second() * object_bytes / 1e6
+        };
         let added_ms = || {
             results.measurements_by_round.iter().map(
                 |[plain_measurement, encrypted_measurement]| {
@@ -139,7 +140,7 @@ impl ReportRow {
         let openssl_ms = || Some(openssl_rates?.iter().map(|rate| object_bytes / rate * 1e3));
         Self {
             operation: results.operation.name(),
-            transport: results.transport.clone(),
+            transport: results.transport_name.clone(),
             plain_mb_per_s: median_of(0, &mb_per_s),
             encrypted_mb_per_s: median_of(1, &mb_per_s),
             plain_ms: median_of(0, &gateway_cpu_ms),
@@ -179,7 +180,7 @@ impl ReportRow {
 /// Returns the gateway's CPU time per operation. Nodes and metadata replicas are left out, because
 /// they do the same work for both buckets and would only add noise. With `--pids`, no process is
 /// known to be a gateway, so all measured processes count.
-fn gateway_cpu_ms(measurement: &Measurement) -> f64 {
+fn gateway_cpu_ms(measurement: &LoadMeasurement) -> f64 {
     let cpu_seconds = measurement
         .server_cpu_by_role
         .get(GATEWAY_ROLE)
@@ -210,8 +211,8 @@ mod tests {
 
     /// Builds a measurement of four operations in one second, each costing `gateway_ms` of gateway
     /// CPU time.
-    fn measurement_with_cpu(gateway_ms: f64) -> Measurement {
-        let mut measurement = Measurement::empty().unwrap();
+    fn measurement_with_cpu(gateway_ms: f64) -> LoadMeasurement {
+        let mut measurement = LoadMeasurement::empty().unwrap();
         measurement.elapsed_seconds = 1.0;
         measurement.latency_ns.record_n(1, 4).unwrap();
         measurement.server_cpu_by_role = [
@@ -227,7 +228,7 @@ mod tests {
         // The machine is twice as slow in the second round. In the third, noise affects only the
         // plaintext load.
         let plain_and_encrypted_ms = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
-        let plain_and_encrypted_ms = plain_and_encrypted_ms.map(|(plain_ms, encrypted_ms)| {
+        let measurements_by_round = plain_and_encrypted_ms.map(|(plain_ms, encrypted_ms)| {
             [
                 measurement_with_cpu(plain_ms),
                 measurement_with_cpu(encrypted_ms),
@@ -235,8 +236,8 @@ mod tests {
         });
         let results = OperationResults {
             operation: Operation::Put,
-            transport: "http".into(),
-            measurements_by_round: plain_and_encrypted_ms.into(),
+            transport_name: "http".into(),
+            measurements_by_round: measurements_by_round.into(),
         };
         let report_row = ReportRow::new(&results, Some(&[4e6, 2e6, 4e6]), 1e6);
         assert_eq!(

@@ -7,7 +7,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 /// Restores this thread's previous CPU affinity when dropped.
 pub(super) struct AffinityGuard {
     previous_affinity: CpuSet,
-    pub(super) peer_core: usize,
+    pub(super) peer_core_id: usize,
 }
 
 impl AffinityGuard {
@@ -15,14 +15,17 @@ impl AffinityGuard {
     /// Returns `None` if only one core is allowed.
     pub(super) fn pin_current_thread() -> Result<Option<Self>> {
         let previous_affinity = sched_getaffinity(None)?;
-        let mut allowed_cores = (0..CpuSet::MAX_CPU).filter(|cpu| previous_affinity.is_set(*cpu));
-        let (Some(own_core), Some(peer_core)) = (allowed_cores.next(), allowed_cores.next()) else {
+        let mut allowed_core_ids =
+            (0..CpuSet::MAX_CPU).filter(|cpu| previous_affinity.is_set(*cpu));
+        let (Some(own_core_id), Some(peer_core_id)) =
+            (allowed_core_ids.next(), allowed_core_ids.next())
+        else {
             return Ok(None);
         };
-        pin_to_core(own_core)?;
+        pin_to_core(own_core_id)?;
         Ok(Some(Self {
             previous_affinity,
-            peer_core,
+            peer_core_id,
         }))
     }
 }

@@ -5,7 +5,7 @@ use super::cores::AffinityGuard;
 use super::peer::{
     ENCODED_REMOTE_BYTES, GRANT_TTL, KEY_ENV_VAR, decode_remote, encode_remote, lease_region_buffer,
 };
-use super::step::{Driver, OperationKind};
+use super::step::{OperationDriver, OperationKind};
 use super::{Encryption, PollMode, RunConfig, listen_endpoint, open_domain};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail};
@@ -31,8 +31,8 @@ const OPERATIONS_PER_CLOCK_CHECK: usize = 32;
 pub(super) struct Measurement {
     pub(super) provider: Provider,
     pub(super) encryption: Encryption,
-    pub(super) mode: PollMode,
-    pub(super) kind: OperationKind,
+    pub(super) poll_mode: PollMode,
+    pub(super) operation_kind: OperationKind,
     pub(super) size: ByteSize,
     pub(super) latency_ns: Histogram<u64>,
     cpu_seconds: f64,
@@ -48,7 +48,7 @@ impl Measurement {
 
     pub(super) fn cpu_us_per_operation(&self) -> f64 {
         self.cpu_seconds * 1e6
-            / (self.latency_ns.len() * self.kind.operations_per_sample()).max(1) as f64
+            / (self.latency_ns.len() * self.operation_kind.operations_per_sample()).max(1) as f64
     }
 }
 
@@ -80,12 +80,12 @@ struct BenchSession {
     domain: Domain,
     connection: Connection,
     peer_process: Child,
-    send_buffer: Frozen,
+    source_buffer: Frozen,
     /// The peer's memory regions: `(writable, readable)`.
     peer_regions: (Remote, Remote),
     /// The grant that lets the peer write to this process's buffer. Dropping it revokes that
     /// access.
-    _local_region: Grant<Unsealed>,
+    _write_grant: Grant<Unsealed>,
     _socket_dir: tempfile::TempDir,
     _affinity_guard: Option<AffinityGuard>,
 }
@@ -93,7 +93,7 @@ struct BenchSession {
 impl BenchSession {
     async fn start(config: RunConfig) -> Result<Self> {
         let socket_dir = tempfile::tempdir()?;
-        let affinity_guard = if config.mode == PollMode::Event {
+        let affinity_guard = if config.poll_mode == PollMode::Event {
             None
         } else {
             AffinityGuard::pin_current_thread()?
@@ -107,7 +107,7 @@ impl BenchSession {
         };
         let domain = open_domain(
             config.provider,
-            config.mode.spin_duration(),
+            config.poll_mode.spin_duration(),
             ClusterKey::from_bytes(key_bytes),
             wire_encryption,
         )?;
@@ -116,7 +116,7 @@ impl BenchSession {
             .await?;
         let peer_process = spawn_peer(
             &listener.local_endpoint(),
-            config.mode,
+            config.poll_mode,
             uses_legacy_records,
             affinity_guard.as_ref(),
             &hex::encode(key_bytes),
@@ -126,50 +126,50 @@ impl BenchSession {
             .context("timed out waiting for the benchmark's peer process to connect")??
             .accept(Vec::new())
             .await?;
-        let local_region = lease_region_buffer(&domain).await?;
-        let length = local_region.len();
-        let local_region = connection.grant_write(local_region, 0..length, GRANT_TTL)?;
+        let local_buffer = lease_region_buffer(&domain).await?;
+        let length = local_buffer.len();
+        let write_grant = connection.grant_write(local_buffer, 0..length, GRANT_TTL)?;
         connection
-            .send(encode_remote(local_region.remote()).into())
+            .send(encode_remote(write_grant.remote()).into())
             .await?;
         let Received::Message(setup_message) = connection.recv().await? else {
             bail!("the first message from the benchmark's peer process is not a setup message")
         };
-        let setup_halves = setup_message.split_at_checked(ENCODED_REMOTE_BYTES);
-        let setup_halves = setup_halves.and_then(|(writable, readable)| {
+        let encoded_regions = setup_message.split_at_checked(ENCODED_REMOTE_BYTES);
+        let peer_regions = encoded_regions.and_then(|(writable, readable)| {
             Some((decode_remote(writable)?, decode_remote(readable)?))
         });
-        let setup_halves =
-            setup_halves.context("malformed setup message from the benchmark's peer process")?;
-        let send_buffer = lease_region_buffer(&domain).await?.freeze();
+        let peer_regions =
+            peer_regions.context("malformed setup message from the benchmark's peer process")?;
+        let source_buffer = lease_region_buffer(&domain).await?.freeze();
         Ok(Self {
             config,
             domain,
             connection,
             peer_process,
-            send_buffer,
-            peer_regions: setup_halves,
-            _local_region: local_region,
+            source_buffer,
+            peer_regions,
+            _write_grant: write_grant,
             _socket_dir: socket_dir,
             _affinity_guard: affinity_guard,
         })
     }
 
-    async fn measure(&self, kind: OperationKind, size: ByteSize) -> Result<Measurement> {
+    async fn measure(&self, operation_kind: OperationKind, size: ByteSize) -> Result<Measurement> {
         let RunConfig {
             provider,
             encryption,
-            mode,
-            duration,
+            poll_mode,
+            measurement_duration,
             ..
         } = self.config;
-        let mut driver = Driver::new(
-            kind,
+        let mut driver = OperationDriver::new(
+            operation_kind,
             size,
             &self.config,
             &self.domain,
             &self.connection,
-            &self.send_buffer,
+            &self.source_buffer,
             self.peer_regions,
         )
         .await?;
@@ -179,16 +179,17 @@ impl BenchSession {
         let mut latency_ns = Histogram::new(3)?;
         let initial_cpu_seconds = self.combined_cpu_seconds()?;
         let start_time = Instant::now();
-        while start_time.elapsed() < duration {
+        while start_time.elapsed() < measurement_duration {
             let operation_start = Instant::now();
             driver.run_one().await?;
             latency_ns.record(
-                operation_start.elapsed().as_nanos() as u64 / kind.operations_per_sample(),
+                operation_start.elapsed().as_nanos() as u64
+                    / operation_kind.operations_per_sample(),
             )?;
         }
         let cpu_seconds = self.combined_cpu_seconds()? - initial_cpu_seconds;
-        let operations_per_second = if kind.measures_throughput() {
-            Some(measure_throughput(duration, &mut driver).await?)
+        let operations_per_second = if operation_kind.measures_throughput() {
+            Some(measure_throughput(measurement_duration, &mut driver).await?)
         } else {
             None
         };
@@ -196,8 +197,8 @@ impl BenchSession {
         Ok(Measurement {
             provider,
             encryption,
-            mode,
-            kind,
+            poll_mode,
+            operation_kind,
             size,
             latency_ns,
             cpu_seconds,
@@ -216,7 +217,7 @@ impl BenchSession {
 }
 
 /// Measures operations per second, with `queue_depth` operations in flight.
-async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f64> {
+async fn measure_throughput(duration: Duration, driver: &mut OperationDriver) -> Result<f64> {
     let start_time = Instant::now();
     let mut operation_count = 0;
     while start_time.elapsed() < duration {
@@ -230,14 +231,14 @@ async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f
 
 fn spawn_peer(
     endpoint: &Endpoint,
-    mode: PollMode,
+    poll_mode: PollMode,
     uses_legacy_records: bool,
     affinity_guard: Option<&AffinityGuard>,
     key_hex: &str,
 ) -> Result<Child> {
-    let spin_us = mode.spin_duration().as_micros().to_string();
+    let spin_us = poll_mode.spin_duration().as_micros().to_string();
     let cpu_argument =
-        affinity_guard.map(|affinity_guard| format!("--cpu={}", affinity_guard.peer_core));
+        affinity_guard.map(|affinity_guard| format!("--cpu={}", affinity_guard.peer_core_id));
     Command::new(std::env::current_exe()?)
         .args([
             "bench",

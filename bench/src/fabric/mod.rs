@@ -25,7 +25,7 @@ use serde_json::json;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use tenfour_daemon::hosts::parse_ip;
+use tenfour_daemon::hosts::parse_or_resolve_ip;
 use tenfour_daemon::table;
 use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, Provider};
 use tenfour_report::units::ByteSize;
@@ -55,7 +55,7 @@ pub struct FabricBenchArguments {
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 400)]
     milliseconds: u64,
     /// Local address for tcp and verbs. For verbs it must belong to an RDMA device.
-    #[arg(long, value_name = "ADDRESS", default_value_t = IpAddr::from(Ipv4Addr::LOCALHOST), value_parser = parse_ip)]
+    #[arg(long, value_name = "ADDRESS", default_value_t = IpAddr::from(Ipv4Addr::LOCALHOST), value_parser = parse_or_resolve_ip)]
     address: IpAddr,
     /// Busy-poll for this many microseconds before sleeping; 0 skips the busy-polling runs.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 100)]
@@ -108,9 +108,9 @@ enum Encryption {
 struct RunConfig {
     provider: Provider,
     encryption: Encryption,
-    mode: PollMode,
+    poll_mode: PollMode,
     sizes: Vec<ByteSize>,
-    duration: Duration,
+    measurement_duration: Duration,
     listen_ip: IpAddr,
     queue_depth: usize,
 }
@@ -129,13 +129,13 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     }
     let mut all_measurements = Vec::new();
     for provider in providers {
-        for (encryption, mode) in variants_to_measure(provider, arguments.spin) {
+        for (encryption, poll_mode) in variants_to_measure(provider, arguments.spin) {
             let config = RunConfig {
                 provider,
                 encryption,
-                mode,
+                poll_mode,
                 sizes: arguments.sizes.clone(),
-                duration: Duration::from_millis(arguments.milliseconds.max(1)),
+                measurement_duration: Duration::from_millis(arguments.milliseconds.max(1)),
                 listen_ip: arguments.address,
                 queue_depth: usize::from(arguments.depth),
             };
@@ -146,18 +146,18 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             all_measurements.extend(measurements.with_context(|| {
                 format!(
                     "the benchmark failed for {transport_name} in {} mode",
-                    mode.name()
+                    poll_mode.name()
                 )
             })?);
-            eprintln!("{transport_name}, {}: done", mode.name());
+            eprintln!("{transport_name}, {}: done", poll_mode.name());
         }
     }
     print_results(&all_measurements);
     if let Some(path) = &arguments.json {
-        let all_measurements: Vec<_> = all_measurements.iter().map(to_json).collect();
+        let json_rows: Vec<_> = all_measurements.iter().map(to_json).collect();
         std::fs::write(
             path,
-            serde_json::to_vec_pretty(&json!({ "rows": all_measurements }))?,
+            serde_json::to_vec_pretty(&json!({ "rows": json_rows }))?,
         )
         .with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -250,8 +250,8 @@ fn print_results(measurements: &[Measurement]) {
     let format_row = |measurement: &Measurement| {
         vec![
             transport_label(measurement.provider, measurement.encryption),
-            measurement.mode.name().to_owned(),
-            measurement.kind.name().to_owned(),
+            measurement.poll_mode.name().to_owned(),
+            measurement.operation_kind.name().to_owned(),
             measurement.size.to_string(),
             format!("{:.2}", measurement.quantile_us(0.5)),
             format!("{:.2}", measurement.quantile_us(0.99)),
@@ -298,8 +298,8 @@ fn to_json(measurement: &Measurement) -> serde_json::Value {
         "fabric": measurement.provider.to_string(),
         "encrypted": measurement.encryption != Encryption::None,
         "legacy_records": measurement.encryption == Encryption::Legacy,
-        "mode": measurement.mode.name(),
-        "operation": measurement.kind.name(),
+        "mode": measurement.poll_mode.name(),
+        "operation": measurement.operation_kind.name(),
         "bytes": measurement.size.0,
         "samples": measurement.latency_ns.len(),
         "p50_us": measurement.quantile_us(0.5),

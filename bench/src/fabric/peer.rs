@@ -74,9 +74,9 @@ async fn connect_and_serve(arguments: PeerArguments) -> Result<()> {
         encryption,
     )?;
     let connection = domain.connect(&endpoint, ConnectOptions::default()).await?;
-    let write_region = lease_region_buffer(&domain).await?;
-    let length = write_region.len();
-    let write_region = connection.grant_write(write_region, 0..length, GRANT_TTL)?;
+    let writable_buffer = lease_region_buffer(&domain).await?;
+    let length = writable_buffer.len();
+    let write_grant = connection.grant_write(writable_buffer, 0..length, GRANT_TTL)?;
     let echo_payload_buffer = lease_region_buffer(&domain).await?.freeze();
     let read_grant = connection.grant_read(
         echo_payload_buffer.clone(),
@@ -86,7 +86,7 @@ async fn connect_and_serve(arguments: PeerArguments) -> Result<()> {
     connection
         .send(
             [
-                encode_remote(write_region.remote()),
+                encode_remote(write_grant.remote()),
                 encode_remote(read_grant.remote()),
             ]
             .concat()

@@ -23,7 +23,7 @@ pub(super) enum OperationKind {
     Send,
     /// Requests a grant (remote access to one of the peer's buffers), fills the buffer, and waits
     /// until the peer confirms that it has revoked the access.
-    Grant,
+    GrantCycle,
 }
 
 impl OperationKind {
@@ -32,7 +32,7 @@ impl OperationKind {
         Self::WriteWithImmediate,
         Self::Read,
         Self::Send,
-        Self::Grant,
+        Self::GrantCycle,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -41,7 +41,7 @@ impl OperationKind {
             Self::WriteWithImmediate => "WRITE+imm",
             Self::Read => "READ",
             Self::Send => "SEND",
-            Self::Grant => "grant",
+            Self::GrantCycle => "grant",
         }
     }
 
@@ -50,7 +50,7 @@ impl OperationKind {
     pub(super) fn operations_per_sample(self) -> u64 {
         match self {
             Self::WriteWithImmediate | Self::Send => 2,
-            Self::Write | Self::Read | Self::Grant => 1,
+            Self::Write | Self::Read | Self::GrantCycle => 1,
         }
     }
 
@@ -64,7 +64,7 @@ impl OperationKind {
 }
 
 /// Runs one kind of operation at one size, and owns its buffers and messages.
-pub(super) struct Driver {
+pub(super) struct OperationDriver {
     kind: OperationKind,
     queue_depth: usize,
     connection: Connection,
@@ -73,13 +73,13 @@ pub(super) struct Driver {
     peer_readable_region: Remote,
     ping_message: Bytes,
     no_reply_message: Bytes,
-    grant_request: Bytes,
+    grant_request_message: Bytes,
     free_read_buffers: Vec<Buffer>,
     pending_writes_and_sends: VecDeque<Completion<()>>,
     pending_reads: VecDeque<Completion<Buffer>>,
 }
 
-impl Driver {
+impl OperationDriver {
     pub(super) async fn new(
         kind: OperationKind,
         size: ByteSize,
@@ -114,7 +114,7 @@ impl Driver {
                 .context("the operation size exceeds the peer's readable region")?,
             ping_message: build_message(PING),
             no_reply_message: build_message(NO_REPLY),
-            grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
+            grant_request_message: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
                 .concat()
                 .into(),
             free_read_buffers,
@@ -156,7 +156,7 @@ impl Driver {
                 connection.recv().await?;
                 drop(completion);
             }
-            OperationKind::Grant => self.run_grant_cycle().await?,
+            OperationKind::GrantCycle => self.run_grant_cycle().await?,
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Driver {
     async fn run_grant_cycle(&self) -> Result<()> {
         let send_completion = self
             .connection
-            .post_send(self.grant_request.clone())
+            .post_send(self.grant_request_message.clone())
             .await?;
         let Received::Message(grant_message) = self.connection.recv().await? else {
             bail!("the benchmark's peer process did not respond with a memory access grant")

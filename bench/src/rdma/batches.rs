@@ -2,7 +2,7 @@
 //! Compares their server CPU time per object with that of single-object requests over the same
 //! protocol.
 
-use super::{BenchContext, RdmaArguments, Row};
+use super::{BenchContext, RdmaArguments, ResultRow};
 use crate::load::{ObjectSet, Operation};
 use anyhow::Result;
 use serde::Serialize;
@@ -31,12 +31,12 @@ pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
 
 /// Measures `operations` in batches. The returned rows count a whole batch as one operation.
 /// Batched GETs read `objects`, as the single-object GETs do.
-pub(super) async fn measure(
+pub(super) async fn measure_batches(
     bench: &BenchContext<'_>,
     operations: &[Operation],
     size: ByteSize,
     objects: &ObjectSet,
-) -> Result<Vec<Row>> {
+) -> Result<Vec<ResultRow>> {
     let (batch_size, mut rows) = (usize::from(bench.arguments.batch), Vec::new());
     if batch_size == 0 || size > BATCHED_OBJECT_SIZE_MAX {
         return Ok(rows);
@@ -86,19 +86,22 @@ pub(super) struct BatchComparison {
     aim: Option<f64>,
 }
 
-pub(super) fn compare_with_unbatched(
-    batch_rows: &[Row],
-    single_rows: &[Row],
+pub(super) fn compare_with_single_requests(
+    batch_rows: &[ResultRow],
+    single_rows: &[ResultRow],
     batch_size: u16,
 ) -> Vec<BatchComparison> {
     let per_object = |per_batch: f64| per_batch / f64::from(batch_size);
-    let server_cpu_us = |row: &Row| row.us_per_op(row.measurement.total_server_cpu_seconds());
-    let compare_row = |row: &Row| {
-        let candidates = single_rows.iter().filter(|single_row| {
-            (single_row.operation, single_row.size, &single_row.transport)
-                == (row.operation, row.size, &row.transport)
+    let server_cpu_us = |row: &ResultRow| row.us_per_op(row.measurement.total_server_cpu_seconds());
+    let compare_row = |row: &ResultRow| {
+        let matching_single_rows = single_rows.iter().filter(|single_row| {
+            (
+                single_row.operation,
+                single_row.size,
+                &single_row.transport_name,
+            ) == (row.operation, row.size, &row.transport_name)
         });
-        let single_row = candidates.max_by_key(|single_row| single_row.concurrency)?;
+        let single_row = matching_single_rows.max_by_key(|single_row| single_row.concurrency)?;
         let has_goal = row.operation == Operation::Get
             && (batch_size, single_row.concurrency) == GOAL_BATCH_SIZE_AND_CONCURRENCY;
         let goal = CPU_RATIO_GOALS
@@ -110,7 +113,7 @@ pub(super) fn compare_with_unbatched(
         Some(BatchComparison {
             operation: row.operation.name(),
             object_bytes: row.size.0,
-            over: row.transport.clone(),
+            over: row.transport_name.clone(),
             batch: batch_size,
             failures: row.measurement.failure_count,
             objects_per_second: row.measurement.operations_per_second() * f64::from(batch_size),
@@ -135,8 +138,10 @@ pub(super) fn print_comparisons(comparisons: &[BatchComparison]) {
         return;
     };
     let format_row = |comparison: &BatchComparison| {
-        let roles = comparison.server_cpu_us_by_role.iter();
-        let role_cells: Vec<_> = roles.map(|(role, us)| format!("{role} {us:.1}")).collect();
+        let cpu_us_by_role = comparison.server_cpu_us_by_role.iter();
+        let role_cells: Vec<_> = cpu_us_by_role
+            .map(|(role, us)| format!("{role} {us:.1}"))
+            .collect();
         let goal_cell = comparison.aim.zip(comparison.ratio).map(|(goal, ratio)| {
             format!("≤ {goal}: {}", if ratio <= goal { "met" } else { "missed" })
         });

@@ -15,7 +15,7 @@ mod open;
 mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
-use super::load::{self, Length, Measurement, ObjectSet, Operation};
+use super::load::{self, LoadMeasurement, ObjectSet, Operation, RunLength};
 use super::processes::{GATEWAY_ROLE, MeasuredProcesses};
 use super::transport::{HTTP_TRANSPORT_NAME, Transport};
 use anyhow::{Context, Result, bail};
@@ -88,18 +88,18 @@ impl RdmaArguments {
 }
 
 /// The result of one workload on one transport. It becomes one row of the results table.
-struct Row {
-    transport: String,
+struct ResultRow {
+    transport_name: String,
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
-    measurement: Measurement,
+    measurement: LoadMeasurement,
     /// Increase of the gateways' counters during the measurement.
     counter_increases: Counters,
 }
 
 pub async fn run(arguments: RdmaArguments) -> Result<()> {
-    let max_size = ByteSize::mib(64);
+    let max_size = ByteSize::from_mib(64);
     if let Some(size) = arguments.sizes.iter().find(|size| **size > max_size) {
         bail!("invalid --sizes {size}: must be at most {max_size}");
     }
@@ -118,7 +118,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let gateway = BenchGateway::resolve(&arguments.gateway)?;
     gateway.require_rdma()?;
     if let Some(object_size) = arguments.open {
-        let open_arguments = open::OpenArguments {
+        let range_read_config = open::RangeReadConfig {
             object_size,
             range_sizes: &arguments.sizes,
             concurrency: arguments.max_concurrency(),
@@ -126,7 +126,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             round_count: arguments.rounds,
             json_path: arguments.json.as_deref(),
         };
-        return open::run(&open_arguments, &gateway).await;
+        return open::run(&range_read_config, &gateway).await;
     }
     let transports = connect_transports(&arguments, &gateway).await?;
     let bench = BenchContext {
@@ -141,8 +141,8 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             let objects = ObjectSet::new(format!("bench/rdma/{size}x{concurrency}"), *size);
             let (objects, operations) = match arguments.set {
                 None => (objects, &[Operation::Put, Operation::Get][..]),
-                Some(set_size) => {
-                    let objects = objects.limited_to(set_size);
+                Some(data_set_size) => {
+                    let objects = objects.limited_to(data_set_size);
                     bench.prepare_data_set(&objects, concurrency).await?;
                     (objects, &[Operation::Get][..])
                 }
@@ -160,25 +160,28 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
                 .iter()
                 .all(|other| *other <= concurrency)
             {
-                batch_rows.extend(batches::measure(&bench, operations, *size, &objects).await?);
+                batch_rows
+                    .extend(batches::measure_batches(&bench, operations, *size, &objects).await?);
             }
         }
     }
-    report::print(&rows, &gateway.processes);
-    let comparisons = batches::compare_with_unbatched(&batch_rows, &rows, arguments.batch);
+    report::print(&rows, &gateway.server_processes);
+    let comparisons = batches::compare_with_single_requests(&batch_rows, &rows, arguments.batch);
     batches::print_comparisons(&comparisons);
     if let Some(path) = &arguments.json {
-        let mut document = report::to_json(&rows);
-        document["batches"] = serde_json::to_value(&comparisons)?;
-        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+        let mut json_report = report::to_json(&rows);
+        json_report["batches"] = serde_json::to_value(&comparisons)?;
+        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     rows.extend(batch_rows);
     let failure_count: u64 = rows.iter().map(|row| row.measurement.failure_count).sum();
-    match rows
-        .iter()
-        .find_map(|row| Some((&row.transport, row.measurement.first_failure.as_deref()?)))
-    {
+    match rows.iter().find_map(|row| {
+        Some((
+            &row.transport_name,
+            row.measurement.first_failure.as_deref()?,
+        ))
+    }) {
         Some((transport_name, failure)) => {
             bail!("{failure_count} requests failed; first error (over {transport_name}): {failure}")
         }
@@ -196,7 +199,7 @@ async fn connect_transports(
     let mut transports = vec![Transport::http(gateway.create_bucket_and_client().await?)];
     let max_concurrency = arguments.max_concurrency();
     let max_size = arguments.sizes.iter().max().copied().unwrap_or_default();
-    let buffer_bytes = max_size
+    let buffer_bytes_per_worker = max_size
         .as_usize()
         .max(batches::batch_buffer_bytes(arguments).div_ceil(max_concurrency));
     for endpoint in &gateway.rdma_endpoints {
@@ -213,7 +216,7 @@ async fn connect_transports(
             match Transport::connect_native(
                 gateway,
                 endpoint,
-                (max_concurrency, buffer_bytes),
+                (max_concurrency, buffer_bytes_per_worker),
                 *encryption,
             )
             .await
@@ -256,7 +259,7 @@ impl BenchContext<'_> {
                 MeasuredProcesses::default(),
             );
             let (measurement, _) =
-                load::run(operation, objects, workers, Length::OnePass, &processes).await?;
+                load::run(operation, objects, workers, RunLength::OnePass, &processes).await?;
             if let Some(failure) = measurement.first_failure {
                 bail!("failed to prepare the data set: {failure}");
             }
@@ -270,7 +273,7 @@ impl BenchContext<'_> {
         size: ByteSize,
         concurrency: usize,
         objects: &ObjectSet,
-    ) -> Result<Vec<Row>> {
+    ) -> Result<Vec<ResultRow>> {
         let round_count = self.arguments.rounds;
         let slice_duration = Duration::from_secs(self.arguments.seconds) / round_count;
         let mut rows = Vec::new();
@@ -285,39 +288,39 @@ impl BenchContext<'_> {
             )
             .await?;
             workers_by_transport.push(warmed_up_workers);
-            let (transport_name, measurement, counters) = (
+            let (transport_name, measurement, counter_increases) = (
                 transport.name.clone(),
-                Measurement::empty()?,
+                LoadMeasurement::empty()?,
                 Counters::new(),
             );
-            rows.push(Row {
-                transport: transport_name,
+            rows.push(ResultRow {
+                transport_name,
                 operation,
                 size,
                 concurrency,
                 measurement,
-                counter_increases: counters,
+                counter_increases,
             });
         }
         for round_index in 0..round_count as usize {
             for transport_index in round_order(round_index, self.transports.len()) {
-                let (Some(row), Some(workers_by_transport)) = (
+                let (Some(row), Some(transport_workers)) = (
                     rows.get_mut(transport_index),
                     workers_by_transport.get_mut(transport_index),
                 ) else {
                     continue;
                 };
                 let initial_counters = self.gateway.read_counter_totals().await?;
-                let slice_workers = std::mem::take(workers_by_transport);
+                let slice_workers = std::mem::take(transport_workers);
                 let (measurement, idle_workers) = load::run(
                     operation,
                     objects,
                     slice_workers,
                     slice_duration,
-                    &self.gateway.processes,
+                    &self.gateway.server_processes,
                 )
                 .await?;
-                *workers_by_transport = idle_workers;
+                *transport_workers = idle_workers;
                 row.measurement.merge(measurement)?;
                 counters::add_counter_increases(
                     &mut row.counter_increases,
@@ -342,9 +345,9 @@ fn round_order(round_index: usize, transport_count: usize) -> Vec<usize> {
     }
 }
 
-impl Row {
+impl ResultRow {
     fn is_http(&self) -> bool {
-        self.transport == HTTP_TRANSPORT_NAME
+        self.transport_name == HTTP_TRANSPORT_NAME
     }
 
     /// Whether `other` measures the same workload, possibly over another transport.
@@ -412,7 +415,7 @@ mod tests {
     fn round_order_favours_no_transport() {
         for transport_count in 1..5 {
             let orders: Vec<_> = (0..2 * transport_count)
-                .map(|round| round_order(round, transport_count))
+                .map(|round_index| round_order(round_index, transport_count))
                 .collect();
             for transport_index in 0..transport_count {
                 assert_eq!(
@@ -423,7 +426,7 @@ mod tests {
                     2,
                     "{orders:?}"
                 );
-                for other_transport in
+                for other_transport_index in
                     (0..transport_count).filter(|other| *other != transport_index)
                 {
                     let count_adjacent = |first: usize, second: usize| {
@@ -434,9 +437,9 @@ mod tests {
                             .count()
                     };
                     assert_eq!(
-                        count_adjacent(transport_index, other_transport),
-                        count_adjacent(other_transport, transport_index),
-                        "{transport_index} and {other_transport}: {orders:?}"
+                        count_adjacent(transport_index, other_transport_index),
+                        count_adjacent(other_transport_index, transport_index),
+                        "{transport_index} and {other_transport_index}: {orders:?}"
                     );
                 }
             }

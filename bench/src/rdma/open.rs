@@ -26,9 +26,9 @@ const OBJECT_KEY: &str = "bench/rdma/open";
 const VERIFIED_READS_PER_METHOD: usize = 64;
 /// For reads from local memory, only one in this many is timed. Reading the clock every time would
 /// add about 10% to the cost of a small read.
-const COPIES_PER_SAMPLE: u64 = 16;
+const LOCAL_READS_PER_SAMPLE: u64 = 16;
 
-pub(super) struct OpenArguments<'a> {
+pub(super) struct RangeReadConfig<'a> {
     pub(super) object_size: ByteSize,
     pub(super) range_sizes: &'a [ByteSize],
     /// Number of concurrent reads, for the methods that send requests.
@@ -41,7 +41,7 @@ pub(super) struct OpenArguments<'a> {
 enum RangeReader {
     Memcpy(Bytes, Vec<u8>),
     Http(Box<Worker>),
-    Copy(ObjectHandle, Vec<u8>),
+    HandleCopy(ObjectHandle, Vec<u8>),
     HandleView(ObjectHandle, Bytes),
 }
 
@@ -56,7 +56,7 @@ impl RangeReader {
             Self::Http(worker) => {
                 Box::pin(worker.read(OBJECT_KEY, Some(offset), length as u64)).await
             }
-            Self::Copy(handle, buffer) => {
+            Self::HandleCopy(handle, buffer) => {
                 buffer.resize(length, 0);
                 handle.read_at(offset, buffer).await?;
                 Ok(buffer)
@@ -77,7 +77,7 @@ struct ReadMethod {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct ReadMethodResult {
     method: String,
     range_bytes: u64,
     in_flight: usize,
@@ -95,11 +95,11 @@ struct MethodTotals {
     latency_ns: Histogram<u64>,
 }
 
-pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -> Result<()> {
+pub(super) async fn run(arguments: &RangeReadConfig<'_>, gateway: &BenchGateway) -> Result<()> {
     let object_size = arguments.object_size;
     let is_valid_size = |size: &ByteSize| (1..=object_size.0).contains(&size.0);
     ensure!(
-        object_size <= ByteSize::mib(4096) && arguments.range_sizes.iter().all(is_valid_size),
+        object_size <= ByteSize::from_mib(4096) && arguments.range_sizes.iter().all(is_valid_size),
         "invalid --open {object_size} or --sizes: --open must be at most 4GiB, and each of \
          --sizes between 1B and the --open size"
     );
@@ -127,13 +127,13 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
             reads_local_memory: false,
         },
     ];
-    methods.extend(open_handle_read_methods(gateway, concurrency).await?);
+    methods.extend(create_handle_read_methods(gateway, concurrency).await?);
 
     let round_duration = Duration::from_secs(arguments.seconds) / arguments.round_count;
-    let cpu_seconds_before_idle = gateway_cpu_seconds(gateway)?;
+    let initial_cpu_seconds = gateway_cpu_seconds(gateway)?;
     let idle_duration = Duration::from_secs(arguments.seconds);
     tokio::time::sleep(idle_duration).await;
-    let idle_cpu_percent = (cpu_seconds_before_idle.zip(gateway_cpu_seconds(gateway)?))
+    let idle_cpu_percent = (initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?))
         .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
     let mut rows = Vec::new();
     for size in arguments.range_sizes {
@@ -153,15 +153,15 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     bucket_client.delete(OBJECT_KEY).await?;
     print(&rows, object_size, idle_cpu_percent);
     if let Some(path) = arguments.json_path {
-        let results =
+        let json_report =
             serde_json::json!({ "idle_gateway_cpu_percent": idle_cpu_percent, "rows": rows });
-        std::fs::write(path, serde_json::to_vec_pretty(&results)?)
+        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
 
-async fn open_handle_read_methods(
+async fn create_handle_read_methods(
     gateway: &BenchGateway,
     concurrency: usize,
 ) -> Result<Vec<ReadMethod>> {
@@ -181,7 +181,8 @@ async fn open_handle_read_methods(
         let (transport, options) = (endpoint.provider(), OpenOptions::default());
         let open_handle = || client.open(gateway.bucket_name(), OBJECT_KEY, &options);
         let (request_handle, one_sided_handle) = (open_handle().await?, open_handle().await?);
-        let new_copy_reader = |handle: &ObjectHandle| RangeReader::Copy(handle.clone(), Vec::new());
+        let new_copy_reader =
+            |handle: &ObjectHandle| RangeReader::HandleCopy(handle.clone(), Vec::new());
         let mut add_method = |name: &str, readers, reads_local_memory| {
             methods.push(ReadMethod {
                 name: format!("{transport}, {name}"),
@@ -219,7 +220,7 @@ async fn open_handle_read_methods(
 }
 
 fn gateway_cpu_seconds(gateway: &BenchGateway) -> Result<Option<f64>> {
-    let cpu_seconds_by_role = gateway.processes.cpu_seconds_by_role()?;
+    let cpu_seconds_by_role = gateway.server_processes.cpu_seconds_by_role()?;
     Ok(cpu_seconds_by_role
         .get(GATEWAY_ROLE)
         .or(cpu_seconds_by_role.get(SERVER_ROLE))
@@ -231,7 +232,7 @@ async fn measure_read_methods(
     methods: &mut [ReadMethod],
     (content, length): (Pattern, usize),
     (round_count, round_duration): (u32, Duration),
-) -> Result<Vec<Row>> {
+) -> Result<Vec<ReadMethodResult>> {
     let max_offset = content.len() - length as u64;
     let mut method_totals = Vec::new();
     for ReadMethod { name, readers, .. } in &mut *methods {
@@ -253,7 +254,7 @@ async fn measure_read_methods(
     for round_index in 0..u64::from(round_count) {
         for (method, totals) in methods.iter_mut().zip(&mut method_totals) {
             let reads_per_sample = if method.reads_local_memory {
-                COPIES_PER_SAMPLE
+                LOCAL_READS_PER_SAMPLE
             } else {
                 1
             };
@@ -262,10 +263,11 @@ async fn measure_read_methods(
                 (round_index << 32..)
                     .zip(&mut method.readers)
                     .map(|(seed, reader)| {
-                        let range_generator = (StdRng::seed_from_u64(seed), max_offset, length);
+                        let random_range_parameters =
+                            (StdRng::seed_from_u64(seed), max_offset, length);
                         read_until(
                             reader,
-                            range_generator,
+                            random_range_parameters,
                             reads_per_sample,
                             started_at + round_duration,
                         )
@@ -281,7 +283,7 @@ async fn measure_read_methods(
             }
         }
     }
-    let to_row = |(method, totals): (&ReadMethod, MethodTotals)| Row {
+    let to_row = |(method, totals): (&ReadMethod, MethodTotals)| ReadMethodResult {
         method: method.name.clone(),
         range_bytes: length as u64,
         in_flight: method.readers.len(),
@@ -322,12 +324,12 @@ async fn read_until(
     }
 }
 
-fn print(rows: &[Row], object_size: ByteSize, idle_cpu_percent: Option<f64>) {
+fn print(rows: &[ReadMethodResult], object_size: ByteSize, idle_cpu_percent: Option<f64>) {
     let format_percent =
         |percent: Option<f64>| percent.map_or("–".to_owned(), |percent| format!("{percent:.1}"));
     let mut table_rows = Vec::new();
     for same_size_rows in rows.chunk_by(|left, right| left.range_bytes == right.range_bytes) {
-        let [memcpy, http, ..] = same_size_rows else {
+        let [memcpy_row, http_row, ..] = same_size_rows else {
             continue;
         };
         table_rows.extend(same_size_rows.iter().map(|row| {
@@ -338,8 +340,8 @@ fn print(rows: &[Row], object_size: ByteSize, idle_cpu_percent: Option<f64>) {
                 format!("{:.0}", row.reads_per_second),
                 format!("{:.2}", row.p50_us),
                 format!("{:.2}", row.p99_us),
-                format!("{:.2}", memcpy.reads_per_second / row.reads_per_second),
-                format!("{:.1}", row.reads_per_second / http.reads_per_second),
+                format!("{:.2}", memcpy_row.reads_per_second / row.reads_per_second),
+                format!("{:.1}", row.reads_per_second / http_row.reads_per_second),
                 format_percent(row.gateway_cpu_percent),
             ]
         }));

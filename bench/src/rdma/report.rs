@@ -1,6 +1,6 @@
 //! Table and JSON output of `tenfour bench rdma`.
 
-use super::{GATEWAY_ROLE, Operation, Row};
+use super::{GATEWAY_ROLE, Operation, ResultRow};
 use crate::processes::{MeasuredProcesses, SERVER_ROLE};
 use serde_json::{Value, json};
 use std::ops::Add;
@@ -11,22 +11,22 @@ use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 /// Columns that identify a row.
 const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "transport"];
 
-pub(super) fn print(rows: &[Row], processes: &MeasuredProcesses) {
+pub(super) fn print(rows: &[ResultRow], processes: &MeasuredProcesses) {
     print_measurements(rows, processes);
     print_ratios_to_http(rows, processes);
-    print_breakdown(rows);
+    print_latency_breakdown(rows);
 }
 
-fn label_cells(row: &Row) -> Vec<String> {
+fn label_cells(row: &ResultRow) -> Vec<String> {
     vec![
         row.operation.name().to_owned(),
         row.size.to_string(),
         row.concurrency.to_string(),
-        row.transport.clone(),
+        row.transport_name.clone(),
     ]
 }
 
-fn print_measurements(rows: &[Row], processes: &MeasuredProcesses) {
+fn print_measurements(rows: &[ResultRow], processes: &MeasuredProcesses) {
     let mut header = [
         &LABEL_COLUMNS[..],
         &[
@@ -43,7 +43,7 @@ fn print_measurements(rows: &[Row], processes: &MeasuredProcesses) {
     let roles = processes.roles();
     header.extend(roles.iter().map(String::as_str));
     header.push("all");
-    let format_row = |row: &Row| {
+    let format_row = |row: &ResultRow| {
         let measurement = &row.measurement;
         let mut cells = label_cells(row);
         cells.extend([
@@ -79,7 +79,7 @@ fn print_measurements(rows: &[Row], processes: &MeasuredProcesses) {
     }
 }
 
-fn print_ratios_to_http(rows: &[Row], processes: &MeasuredProcesses) {
+fn print_ratios_to_http(rows: &[ResultRow], processes: &MeasuredProcesses) {
     let has_gateway = processes.roles().iter().any(|role| role == GATEWAY_ROLE);
     let mut header = [&LABEL_COLUMNS[..], &["ops/s", "p50", "p99", "CPU client"]].concat();
     if has_gateway {
@@ -96,15 +96,15 @@ fn print_ratios_to_http(rows: &[Row], processes: &MeasuredProcesses) {
                 .find(|candidate| candidate.is_http() && candidate.is_same_workload(row))?,
         ))
     });
-    let format_row = |(row, http_row): (&Row, &Row)| {
+    let format_row = |(row, http_row): (&ResultRow, &ResultRow)| {
         let format_ratio =
-            |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http_row));
+            |metric: &dyn Fn(&ResultRow) -> f64| format!("{:.2}", metric(row) / metric(http_row));
         let mut cells = label_cells(row);
         cells.extend([
             format_ratio(&|row| row.measurement.operations_per_second()),
             format_ratio(&|row| row.measurement.quantile_us(0.5)),
             format_ratio(&|row| row.measurement.quantile_us(0.99)),
-            format_ratio(&Row::client_cpu_us),
+            format_ratio(&ResultRow::client_cpu_us),
         ]);
         if has_gateway {
             cells.push(format_ratio(&|row| {
@@ -112,7 +112,7 @@ fn print_ratios_to_http(rows: &[Row], processes: &MeasuredProcesses) {
             }));
         }
         if !processes.is_empty() {
-            cells.push(format_ratio(&Row::total_cpu_us));
+            cells.push(format_ratio(&ResultRow::total_cpu_us));
         }
         cells
     };
@@ -142,7 +142,7 @@ struct LatencyBreakdown {
 }
 
 impl LatencyBreakdown {
-    fn from_row(row: &Row) -> Option<Self> {
+    fn from_row(row: &ResultRow) -> Option<Self> {
         let stages = counters::stage_usage(&counters::Counters::new(), &row.counter_increases);
         if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
@@ -179,7 +179,7 @@ impl LatencyBreakdown {
     }
 }
 
-fn print_breakdown(rows: &[Row]) {
+fn print_latency_breakdown(rows: &[ResultRow]) {
     let table_rows = rows.iter().filter_map(|row| {
         let LatencyBreakdown {
             mean_us,
@@ -249,8 +249,8 @@ fn print_breakdown(rows: &[Row]) {
     );
 }
 
-pub(super) fn to_json(rows: &[Row]) -> Value {
-    let row_to_json = |row: &Row| {
+pub(super) fn to_json(rows: &[ResultRow]) -> Value {
+    let row_to_json = |row: &ResultRow| {
         let measurement = &row.measurement;
         let breakdown = LatencyBreakdown::from_row(row).map(|breakdown| {
             json!({
@@ -262,7 +262,7 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             })
         });
         json!({
-            "over": row.transport,
+            "over": row.transport_name,
             "operation": row.operation.name(),
             "object_bytes": row.size.0,
             "concurrency": row.concurrency,

@@ -13,7 +13,7 @@ use clap::{Args as _, Command, FromArgMatches as _};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::table;
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node, NodeState, diff, plan, reassign_lost_slots,
+    ClusterMap, Disk, DiskState, Node, NodeState, moves_between, plan, reassign_lost_slots,
     recommended_group_count,
 };
 use tenfour_report::units::ByteSize;
@@ -134,7 +134,7 @@ fn simulate_disk_loss(
     if let Some(disk) = map.disks.get_mut(&lost_disk_id) {
         disk.state = DiskState::Poisoned;
     }
-    let slot_moves = diff(&map.groups, &reassign_lost_slots(&map.groups, &map));
+    let slot_moves = moves_between(&map.groups, &reassign_lost_slots(&map.groups, &map));
     let (mut read_share_by_disk, mut write_share_by_disk) = (
         BTreeMap::<DiskId, f64>::new(),
         BTreeMap::<DiskId, f64>::new(),
@@ -143,37 +143,40 @@ fn simulate_disk_loss(
         BTreeMap::<NodeId, f64>::new(),
         BTreeMap::<NodeId, f64>::new(),
     );
-    let mut helper_nodes = BTreeSet::new();
+    let mut helper_node_ids = BTreeSet::new();
     let data_share_per_slot = 1.0 / slot_moves.len().max(1) as f64;
-    let surviving_disks = |group_id| {
+    let surviving_disk_ids = |group_id| {
         let slots = map
             .placement_group(group_id)
             .into_iter()
             .flat_map(|placement_group| &placement_group.slots);
         slots
             .map(|slot| slot.disk)
-            .filter(|disk| *disk != lost_disk_id)
+            .filter(|disk_id| *disk_id != lost_disk_id)
             .collect::<Vec<_>>()
     };
     for slot_move in &slot_moves {
         *write_share_by_disk.entry(slot_move.to_disk).or_default() += data_share_per_slot;
-        if let Some(destination_node) = map.node_of(slot_move.to_disk) {
-            *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
+        if let Some(destination_node_id) = map.node_of(slot_move.to_disk) {
+            *inbound_share_by_node
+                .entry(destination_node_id)
+                .or_default() += data_share_per_slot;
         }
         // Each node with a surviving shard (a helper) reconstructs an equal share of the lost
         // shards. For each one, the helper reads one input shard locally, receives nine from other
         // helpers, and sends the result. On average it also sends nine input shards to other
         // helpers. So it receives nine shards and sends ten.
-        let source_disks = surviving_disks(slot_move.group_id);
-        let helper_share = data_share_per_slot / source_disks.len().max(1) as f64;
-        for node in source_disks
+        let source_disk_ids = surviving_disk_ids(slot_move.group_id);
+        let helper_share = data_share_per_slot / source_disk_ids.len().max(1) as f64;
+        for node_id in source_disk_ids
             .iter()
-            .filter_map(|source| map.node_of(*source))
+            .filter_map(|disk_id| map.node_of(*disk_id))
         {
-            *inbound_share_by_node.entry(node).or_default() +=
+            *inbound_share_by_node.entry(node_id).or_default() +=
                 helper_share * (DATA_SHARDS - 1) as f64;
-            *outbound_share_by_node.entry(node).or_default() += helper_share * DATA_SHARDS as f64;
-            helper_nodes.insert(node);
+            *outbound_share_by_node.entry(node_id).or_default() +=
+                helper_share * DATA_SHARDS as f64;
+            helper_node_ids.insert(node_id);
         }
     }
     for slot_move in slot_moves
@@ -181,15 +184,16 @@ fn simulate_disk_loss(
         .cycle()
         .take(slot_moves.len() * SIMULATED_STRIPES_PER_GROUP)
     {
-        let mut source_disks = surviving_disks(slot_move.group_id);
+        let mut source_disk_ids = surviving_disk_ids(slot_move.group_id);
         // Repair prefers the fastest source disks, which are modelled here as the least loaded
         // ones.
-        let read_load = |disk: &DiskId| read_share_by_disk.get(disk).copied().unwrap_or_default();
-        source_disks.sort_by(|left_disk, right_disk| {
+        let read_load =
+            |disk_id: &DiskId| read_share_by_disk.get(disk_id).copied().unwrap_or_default();
+        source_disk_ids.sort_by(|left_disk, right_disk| {
             read_load(left_disk).total_cmp(&read_load(right_disk))
         });
-        for source_disk in source_disks.into_iter().take(DATA_SHARDS) {
-            *read_share_by_disk.entry(source_disk).or_default() +=
+        for source_disk_id in source_disk_ids.into_iter().take(DATA_SHARDS) {
+            *read_share_by_disk.entry(source_disk_id).or_default() +=
                 data_share_per_slot / SIMULATED_STRIPES_PER_GROUP as f64;
         }
     }
@@ -203,7 +207,7 @@ fn simulate_disk_loss(
                 .chain(outbound_share_by_node.into_values())
                 .collect(),
         ),
-        helper_node_count: helper_nodes.len(),
+        helper_node_count: helper_node_ids.len(),
     }
 }
 
@@ -239,7 +243,7 @@ impl ModelArguments {
     pub(super) fn print_estimates(&self) {
         let format_row = |&node_count: &u32| {
             let hours = self.hours_by_resource(node_count);
-            let columns = [
+            let hour_columns = [
                 hours.disk_reads,
                 hours.disk_writes,
                 hours.network,
@@ -249,7 +253,7 @@ impl ModelArguments {
             let counts = [node_count, self.disks].map(|count| count.to_string());
             counts
                 .into_iter()
-                .chain(columns.map(|hours| format!("{hours:.2}")))
+                .chain(hour_columns.map(|hours| format!("{hours:.2}")))
                 .collect::<Vec<_>>()
         };
         let rows: Vec<_> = self

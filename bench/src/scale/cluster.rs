@@ -10,7 +10,7 @@
 //! is the worst case for the map and for the leader.
 
 use super::growth::{GrowthLimit, Measurement};
-use super::{ScaleRun, median_seconds};
+use super::{RunControl, median_seconds};
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,10 +49,14 @@ const UPTIME_MARKED_DOWN: Duration = Duration::from_secs(60);
 const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
 
 /// Measures a cluster with `disk_count` disks.
-pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result<Vec<Measurement>> {
+pub(super) fn measure_cluster_costs(
+    run: &RunControl<'_>,
+    dir: &Path,
+    disk_count: u32,
+) -> Result<Vec<Measurement>> {
     let mut cluster_group = ClusterGroup::open(dir)?;
     let cluster_id = ClusterId([7; 16]);
-    cluster_group.apply(&[
+    cluster_group.apply_commands(&[
         ClusterCommand::RaiseLevel {
             level: Level::NEWEST,
         },
@@ -62,14 +66,14 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result
             root_user: None,
         },
     ])?;
-    cluster_group.apply(
+    cluster_group.apply_commands(
         &(0..disk_count)
             .map(register_node_command)
             .collect::<Vec<_>>(),
     )?;
     run.check_interrupted()?;
     let build_time =
-        cluster_group.apply(&[ClusterCommand::BuildPlacementGroups { count: None }])?;
+        cluster_group.apply_commands(&[ClusterCommand::BuildPlacementGroups { count: None }])?;
     let mut measurements = vec![time_measurement(
         "creating the placement groups",
         build_time,
@@ -82,7 +86,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result
         map_bytes as f64 / 1e3,
     ));
     let restart_time = median_time(COMMAND_REPEATS, || {
-        Ok(cluster_group.apply(&[register_node_command(0)])?)
+        Ok(cluster_group.apply_commands(&[register_node_command(0)])?)
     })?;
     measurements.push(time_measurement("node restart", restart_time));
 
@@ -105,13 +109,13 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
     .with_noise_floor(NOISE_FLOOR_MS)
 }
 
-/// Runs `work` repeatedly, and returns the median of the durations that it reports.
+/// Runs `timed_operation` repeatedly, and returns the median of the durations that it reports.
 fn median_time(
     repeat_count: usize,
-    mut work: impl FnMut() -> Result<Duration>,
+    mut timed_operation: impl FnMut() -> Result<Duration>,
 ) -> Result<Duration> {
     let mut times = (0..repeat_count)
-        .map(|_| work())
+        .map(|_| timed_operation())
         .collect::<Result<Vec<_>>>()?;
     Ok(Duration::from_secs_f64(median_seconds(&mut times)))
 }
@@ -138,7 +142,7 @@ fn fetch_newer_map(
     };
     Ok((
         map.context("the metadata service returned no newer cluster map")?,
-        reply.bytes,
+        reply.response_bytes,
     ))
 }
 
@@ -147,10 +151,10 @@ fn send_heartbeat_and_get_size(
     node_id: u32,
     leader_uptime: Duration,
 ) -> Result<u64> {
-    let disk_id = DiskId(node_id);
+    let disk = DiskId(node_id);
     let (used_bytes, capacity_bytes) = (12 << 40, 18 << 40);
     let status = DiskStatus {
-        disk: disk_id,
+        disk,
         healthy: true,
         shards: 12 << 20,
         used_bytes,
@@ -163,7 +167,7 @@ fn send_heartbeat_and_get_size(
         nanos: 1 << 50,
     };
     let metrics = DiskMetrics {
-        disk: disk_id,
+        disk,
         writes: histogram(),
         flushes: histogram(),
         reads: histogram(),
@@ -210,7 +214,7 @@ fn measure_heartbeats(cluster_group: &ClusterGroup, disk_count: u32) -> Result<V
         Measurement::new(
             "`status` response: kB",
             GrowthLimit::Counted,
-            status_reply.bytes as f64 / 1e3,
+            status_reply.response_bytes as f64 / 1e3,
         ),
     ])
 }
@@ -223,8 +227,8 @@ fn measure_disk_loss(
     disk_count: u32,
 ) -> Result<Vec<Measurement>> {
     let reassignment_time =
-        cluster_group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
-    let view_refresh_time = cluster_group.measure_view_refresh()?;
+        cluster_group.apply_commands(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
+    let replica_view_refresh_time = cluster_group.measure_view_refresh()?;
     let changes_reply = cluster_group.query(ClusterQuery::MapSince {
         known_epoch: previous_map.epoch,
     })?;
@@ -235,14 +239,14 @@ fn measure_disk_loss(
     let (map, _) = fetch_newer_map(cluster_group, previous_map.epoch)?;
     let mut reassigned_slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
         BTreeMap::new();
-    for (placement_group_number, placement_group) in (0..).zip(&map.groups) {
+    for (placement_group_id, placement_group) in (0..).zip(&map.groups) {
         for shard_index in
             ShardIndex::all().filter(|index| !placement_group.slot(*index).sources.is_empty())
         {
             reassigned_slots_by_disk
                 .entry(placement_group.slot(shard_index).disk)
                 .or_default()
-                .push((PlacementGroupId(placement_group_number), shard_index));
+                .push((PlacementGroupId(placement_group_id), shard_index));
         }
     }
     ensure!(
@@ -254,15 +258,18 @@ fn measure_disk_loss(
         .into_iter()
         .map(|(disk, slots)| ClusterCommand::SlotsRepaired { disk, epoch, slots });
     let mut repair_times = repair_commands
-        .map(|command| Ok(cluster_group.apply(&[command])?))
+        .map(|command| Ok(cluster_group.apply_commands(&[command])?))
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
         time_measurement("disk loss: reassigning its slots", reassignment_time),
-        time_measurement("disk loss: updating a replica's view", view_refresh_time),
+        time_measurement(
+            "disk loss: updating a replica's view",
+            replica_view_refresh_time,
+        ),
         Measurement::new(
             "disk loss: map changes sent to all nodes, MB",
             GrowthLimit::Counted,
-            changes_reply.bytes as f64 * f64::from(disk_count) / 1e6,
+            changes_reply.response_bytes as f64 * f64::from(disk_count) / 1e6,
         ),
         time_measurement(
             "recording one disk's completed repair",
@@ -273,7 +280,7 @@ fn measure_disk_loss(
 
 /// Adds a node, and measures how long the balancer takes to choose the next slots to move to it.
 fn measure_node_addition(cluster_group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
-    cluster_group.apply(&[
+    cluster_group.apply_commands(&[
         register_node_command(disk_count),
         ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(disk_count)],
@@ -281,7 +288,7 @@ fn measure_node_addition(cluster_group: &mut ClusterGroup, disk_count: u32) -> R
     ])?;
     let (map, _) = fetch_newer_map(cluster_group, Epoch(0))?;
     let start_time = Instant::now();
-    let moves = next_moves(&map, map.max_concurrent_moves());
+    let moves = next_moves(&map, map.default_max_concurrent_moves());
     let elapsed = start_time.elapsed();
     ensure!(
         !moves.next.is_empty(),
@@ -300,7 +307,7 @@ fn measure_silent_nodes(cluster_group: &mut ClusterGroup, disk_count: u32) -> Re
         send_heartbeat_and_get_size(cluster_group, node_id, UPTIME_MARKED_DOWN)?;
     }
     let (commands, _) = cluster_group.run_failure_detector(UPTIME_MARKED_DOWN)?;
-    let is_mark_down = |command: &&ClusterCommand| {
+    let is_mark_down_command = |command: &&ClusterCommand| {
         matches!(
             command,
             ClusterCommand::SetNodeState {
@@ -309,13 +316,13 @@ fn measure_silent_nodes(cluster_group: &mut ClusterGroup, disk_count: u32) -> Re
             }
         )
     };
-    let down_count = commands.iter().filter(is_mark_down).count();
+    let down_count = commands.iter().filter(is_mark_down_command).count();
     ensure!(
         down_count == SILENT_NODE_COUNT as usize,
         "only {down_count} of {SILENT_NODE_COUNT} nodes that stopped sending heartbeats were \
          marked down"
     );
-    cluster_group.apply(&commands)?;
+    cluster_group.apply_commands(&commands)?;
     for node_id in SILENT_NODE_COUNT..=disk_count {
         send_heartbeat_and_get_size(cluster_group, node_id, UPTIME_MARKED_OUT)?;
     }

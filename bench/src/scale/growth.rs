@@ -82,14 +82,14 @@ impl Measurement {
 
 /// One measurement at all sizes.
 #[derive(Clone, PartialEq, Debug)]
-struct Row {
+struct GrowthRow {
     label: String,
     growth_limit: GrowthLimit,
     values: [f64; SIZE_COUNT],
     noise_floor: f64,
 }
 
-impl Row {
+impl GrowthRow {
     /// Returns `n` such that the value grows as the size to the power of `n`: 0 for constant, 1 for
     /// linear.
     fn growth_exponent(&self) -> f64 {
@@ -126,7 +126,7 @@ pub(super) struct ScalingTable {
     /// The quantity that is scaled up.
     dimension: &'static str,
     sizes: [u64; SIZE_COUNT],
-    rows: Vec<Row>,
+    rows: Vec<GrowthRow>,
 }
 
 impl ScalingTable {
@@ -148,7 +148,7 @@ impl ScalingTable {
                             .map_or(f64::NAN, |other| other.value)
                     });
             let values = [measurement.value, second_value, third_value];
-            Row {
+            GrowthRow {
                 label: measurement.label,
                 growth_limit: measurement.growth,
                 values,
@@ -166,7 +166,7 @@ impl ScalingTable {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn row_count(&self) -> usize {
         self.rows.len()
     }
 
@@ -187,7 +187,7 @@ impl ScalingTable {
             "exponent",
             "allowed",
         ];
-        let format_row = |row: &Row| {
+        let format_row = |row: &GrowthRow| {
             let suffix = if row.is_within_limit() {
                 ""
             } else {
@@ -210,7 +210,7 @@ impl ScalingTable {
     }
 
     pub(super) fn to_json(&self) -> Value {
-        let row_to_json = |row: &Row| {
+        let row_to_json = |row: &GrowthRow| {
             json!({
                 "what": row.label, "values": row.values, "exponent": row.growth_exponent(),
                 "may_be": row.growth_limit.name(), "grows_more": !row.is_within_limit(),
@@ -248,8 +248,8 @@ pub(super) fn format_with_separators(number: u64) -> String {
 mod tests {
     use super::*;
 
-    fn row(growth_limit: GrowthLimit, values: [f64; SIZE_COUNT]) -> Row {
-        Row {
+    fn row(growth_limit: GrowthLimit, values: [f64; SIZE_COUNT]) -> GrowthRow {
+        GrowthRow {
             label: "x".to_owned(),
             growth_limit,
             values,
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn values_below_the_noise_floor_count_as_the_floor() {
-        let noisy_row = |values| Row {
+        let noisy_row = |values| GrowthRow {
             noise_floor: 0.01,
             ..row(GrowthLimit::Proportional, values)
         };

@@ -60,12 +60,12 @@ pub struct ScaleArguments {
 }
 
 /// Cancellation flag and progress bar shared by all measurements.
-struct ScaleRun<'a> {
+struct RunControl<'a> {
     stop_flag: &'a AtomicBool,
     progress_bar: ProgressBar,
 }
 
-impl ScaleRun<'_> {
+impl RunControl<'_> {
     /// Fails if the run was interrupted. The error ends the run, and the temporary data is then
     /// removed.
     fn check_interrupted(&self) -> Result<()> {
@@ -93,22 +93,22 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     };
     tables.iter().for_each(ScalingTable::print);
     if let Some(path) = json_path {
-        let document =
+        let json_report =
             json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
-        std::fs::write(&path, serde_json::to_vec_pretty(&document)?)
+        std::fs::write(&path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let violations: Vec<&str> = tables
+    let labels_exceeding_limit: Vec<&str> = tables
         .iter()
         .flat_map(ScalingTable::labels_exceeding_limit)
         .collect();
-    if !violations.is_empty() {
-        let row_count: usize = tables.iter().map(ScalingTable::len).sum();
+    if !labels_exceeding_limit.is_empty() {
+        let row_count: usize = tables.iter().map(ScalingTable::row_count).sum();
         bail!(
             "{} of {row_count} measurements exceed their limit on growth with cluster size or \
              object count: {}",
-            violations.len(),
-            violations.join("; ")
+            labels_exceeding_limit.len(),
+            labels_exceeding_limit.join("; ")
         );
     }
     Ok(())
@@ -140,7 +140,7 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
     let style = ProgressStyle::with_template(
         "{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left",
     )?;
-    let run = ScaleRun {
+    let run = RunControl {
         stop_flag,
         progress_bar: ProgressBar::new(arguments.objects).with_style(style),
     };
@@ -158,7 +158,7 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
     let user_measurements = measure_each_size(user_counts, |user_count| {
         run.progress_bar
             .set_message(format!("{} users", format_with_separators(user_count)));
-        settings::measure(
+        settings::measure_user_costs(
             &run,
             &dir.path().join(format!("users-{user_count}")),
             user_count,
@@ -178,14 +178,15 @@ fn measure_all(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec
 /// Measures growth with the number of objects, disks and nodes.
 fn measure_objects_disks_and_nodes(
     arguments: &ScaleArguments,
-    run: &ScaleRun<'_>,
+    run: &RunControl<'_>,
     dir: &Path,
 ) -> Result<Vec<ScalingTable>> {
     run.progress_bar.set_message("objects");
     let (group_dir, mut stored_object_count) = (dir.join("index"), 0);
     let object_counts = tenfold_sizes(arguments.objects);
     let object_measurements = measure_each_size(object_counts, |object_count| {
-        let measurements = objects::measure(run, &group_dir, stored_object_count, object_count)?;
+        let measurements =
+            objects::measure_object_costs(run, &group_dir, stored_object_count, object_count)?;
         stored_object_count = object_count;
         Ok(measurements)
     })?;
@@ -194,12 +195,12 @@ fn measure_objects_disks_and_nodes(
     run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
     let disk_counts = tenfold_sizes(arguments.disks.into());
-    let cluster_measurements = measure_each_size(disk_counts, |disk_count| {
+    let disk_measurements = measure_each_size(disk_counts, |disk_count| {
         run.progress_bar.set_message(format!(
             "a cluster of {} disks",
             format_with_separators(disk_count)
         ));
-        cluster::measure(
+        cluster::measure_cluster_costs(
             run,
             &dir.join(format!("cluster-{disk_count}")),
             disk_count as u32,
@@ -226,7 +227,7 @@ fn measure_objects_disks_and_nodes(
             object_counts,
             object_measurements,
         ),
-        ScalingTable::new("disks, one per node", disk_counts, cluster_measurements),
+        ScalingTable::new("disks, one per node", disk_counts, disk_measurements),
         ScalingTable::new(
             "nodes with 12 disks, modelled",
             MODEL_NODE_COUNTS,
@@ -265,14 +266,16 @@ mod tests {
     #[test]
     fn small_cluster_benchmark_runs() {
         let (dir, stop_flag) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
-        let run = ScaleRun {
+        let run = RunControl {
             stop_flag: &stop_flag,
             progress_bar: ProgressBar::hidden(),
         };
-        let measurements = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
+        let measurements =
+            cluster::measure_cluster_costs(&run, &dir.path().join("cluster"), 24).unwrap();
         assert!(measurements.len() > 10, "{measurements:?}");
         stop_flag.store(true, Ordering::Relaxed);
-        let error = cluster::measure(&run, &dir.path().join("stopped"), 24).unwrap_err();
+        let error =
+            cluster::measure_cluster_costs(&run, &dir.path().join("stopped"), 24).unwrap_err();
         assert!(error.to_string().contains("interrupted"));
     }
 }

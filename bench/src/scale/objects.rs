@@ -4,7 +4,7 @@
 //! At any object count, the keys are spread evenly over all prefixes, as if many clients wrote to
 //! one bucket. Ten objects share each erasure-coded stripe.
 
-use super::ScaleRun;
+use super::RunControl;
 use super::growth::{GrowthLimit, Measurement, format_with_separators};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail, ensure};
@@ -32,7 +32,7 @@ const OBJECT_BYTES: u32 = 100 << 10;
 const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
 /// Number of PUT commands applied together. The metadata group stores each command's reply to
 /// deduplicate retries, and discards those replies after each batch.
-const BATCH_SIZE: u64 = 4096;
+const COMMANDS_PER_BATCH: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
 const ESTIMATED_DISK_BYTES_PER_OBJECT: u64 = 250;
 /// Disk space that must remain free.
@@ -84,42 +84,43 @@ fn free_bytes(dir: &Path) -> Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Stores the objects numbered from `first_number` up to but excluding `end_number`, and measures
+/// Stores the objects numbered from `first_object_number` up to but excluding `end_object_number`, and measures
 /// the cost of storing them. Then measures reads over all objects stored so far.
-pub(super) fn measure(
-    run: &ScaleRun<'_>,
+pub(super) fn measure_object_costs(
+    run: &RunControl<'_>,
     dir: &Path,
-    first_number: u64,
-    end_number: u64,
+    first_object_number: u64,
+    end_object_number: u64,
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
-    let (initial_cpu_seconds, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
+    let (initial_cpu_seconds, mut apply_time) = (cpu_seconds(pid)?, Duration::ZERO);
     let mut group = ObjectGroup::open(dir)?;
-    if first_number == 0 {
-        group.apply(&initial_commands())?;
+    if first_object_number == 0 {
+        group.apply_commands(&initial_commands())?;
     }
-    for batch_start in (first_number..end_number).step_by(BATCH_SIZE as usize) {
+    for batch_start in (first_object_number..end_object_number).step_by(COMMANDS_PER_BATCH as usize)
+    {
         run.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
             "the file system that holds {} is nearly full",
             dir.display()
         );
-        let batch_end = end_number.min(batch_start + BATCH_SIZE);
-        elapsed += store_objects(&mut group, batch_start, batch_end)?;
+        let batch_end = end_object_number.min(batch_start + COMMANDS_PER_BATCH);
+        apply_time += store_objects(&mut group, batch_start, batch_end)?;
         run.progress_bar.inc(batch_end - batch_start);
     }
     wait_for_compaction(run)?;
     drop(group);
     let (added_object_count, used_cpu_seconds) = (
-        (end_number - first_number) as f64,
+        (end_object_number - first_object_number) as f64,
         cpu_seconds(pid)? - initial_cpu_seconds,
     );
     let mut measurements = vec![
         Measurement::new(
             "PUT: µs",
             GrowthLimit::Constant,
-            elapsed.as_secs_f64() * 1e6 / added_object_count,
+            apply_time.as_secs_f64() * 1e6 / added_object_count,
         ),
         Measurement::new(
             "PUT: CPU µs, including compaction",
@@ -129,10 +130,10 @@ pub(super) fn measure(
         Measurement::new(
             "disk: bytes per object",
             GrowthLimit::Constant,
-            disk_bytes(dir)? as f64 / end_number as f64,
+            disk_bytes(dir)? as f64 / end_object_number as f64,
         ),
     ];
-    measurements.extend(measure_reads_in_child(run, dir, end_number)?);
+    measurements.extend(measure_reads_in_child(run, dir, end_object_number)?);
     Ok(measurements)
 }
 
@@ -141,7 +142,7 @@ pub(super) fn measure(
 /// lease under which it sends commands.
 fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let key_slot_owners = Fence::KeySlotOwners(vec![OBJECT_GROUP_ID; usize::from(KEY_SLOTS)]);
-    let limit = u32::MAX;
+    let unlimited_rows = u32::MAX;
     let commands = [
         IndexCommand::Fence {
             number: 1,
@@ -152,9 +153,15 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
             fence: Fence::LeaseGranted(GATEWAY_LEASE_ID),
         },
         // The first `CountUsage` counts object versions, and the second counts multipart uploads.
-        IndexCommand::CountUsage { limit },
-        IndexCommand::CountUsage { limit },
-        IndexCommand::BuildStripeIndex { limit },
+        IndexCommand::CountUsage {
+            limit: unlimited_rows,
+        },
+        IndexCommand::CountUsage {
+            limit: unlimited_rows,
+        },
+        IndexCommand::BuildStripeIndex {
+            limit: unlimited_rows,
+        },
     ];
     commands.into_iter().map(internal_command).collect()
 }
@@ -165,7 +172,7 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
             lease: LeaseId(0),
             sequence: 0,
         },
-        config: ConfigVersion(0),
+        config_version: ConfigVersion(0),
         command,
     }
 }
@@ -180,9 +187,9 @@ pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Re
         stripes_below: end / OBJECTS_PER_STRIPE,
         reads_below: u64::MAX,
     };
-    let elapsed = group.apply(&commands)?;
+    let elapsed = group.apply_commands(&commands)?;
     Ok(elapsed
-        + group.apply(&[internal_command(IndexCommand::AdvanceWatermark {
+        + group.apply_commands(&[internal_command(IndexCommand::AdvanceWatermark {
             lease: GATEWAY_LEASE_ID,
             watermark,
         })])?)
@@ -240,7 +247,7 @@ fn put_command(object_number: u64) -> Result<Envelope<IndexCommand>> {
     };
     Ok(Envelope {
         id: command_id,
-        config: ConfigVersion(0),
+        config_version: ConfigVersion(0),
         command,
     })
 }
@@ -256,7 +263,7 @@ fn fake_digest(seed: u64) -> [u8; 16] {
 }
 
 /// Waits until compaction is idle, for at most `COMPACTION_TIMEOUT`.
-fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
+fn wait_for_compaction(run: &RunControl<'_>) -> Result<()> {
     let (start_time, pid) = (Instant::now(), std::process::id());
     let mut previous_cpu_seconds = cpu_seconds(pid)?;
     while start_time.elapsed() < COMPACTION_TIMEOUT {
@@ -290,7 +297,7 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
 /// Measures reads in a child process. That way the caches start cold, and the process uses only as
 /// much memory as a metadata replica with `object_count` objects would.
 fn measure_reads_in_child(
-    run: &ScaleRun<'_>,
+    run: &RunControl<'_>,
     dir: &Path,
     object_count: u64,
 ) -> Result<Vec<Measurement>> {
@@ -326,7 +333,7 @@ mod tests {
     #[test]
     fn keys_are_unique_and_evenly_spread() {
         let keys: BTreeSet<String> = (0..20_000)
-            .map(|number| key_at_position(key_position(number)))
+            .map(|object_number| key_at_position(key_position(object_number)))
             .collect();
         assert_eq!(keys.len(), 20_000);
         let first_half_count = keys.range(..key_at_position(1 << 31)).count();
@@ -340,13 +347,13 @@ mod tests {
     fn objects_stored_in_two_batches_are_all_read() {
         let dir = tempfile::tempdir().unwrap();
         let mut group = ObjectGroup::open(dir.path()).unwrap();
-        group.apply(&initial_commands()).unwrap();
+        group.apply_commands(&initial_commands()).unwrap();
         store_objects(&mut group, 0, 3_333).unwrap();
         drop(group);
         let mut group = ObjectGroup::open(dir.path()).unwrap();
         store_objects(&mut group, 3_333, 10_000).unwrap();
         drop(group);
-        let measurements = reading::measure(dir.path(), 10_000).unwrap();
+        let measurements = reading::measure_reads(dir.path(), 10_000).unwrap();
         assert!(measurements.len() > 10, "{measurements:?}");
     }
 

@@ -54,7 +54,7 @@ pub struct ReaderArguments {
 pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
     println!(
         "{}",
-        serde_json::to_string(&measure(&arguments.dir, arguments.objects)?)?
+        serde_json::to_string(&measure_reads(&arguments.dir, arguments.objects)?)?
     );
     Ok(())
 }
@@ -64,16 +64,16 @@ pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
 struct QueryTotals {
     query_count: u32,
     elapsed: Duration,
-    rows: u64,
+    rows_read: u64,
     response_bytes: u64,
 }
 
 impl QueryTotals {
-    fn add<A>(&mut self, reply: &MeasuredResponse<A>) {
+    fn add_query<A>(&mut self, reply: &MeasuredResponse<A>) {
         self.query_count += 1;
         self.elapsed += reply.elapsed;
-        self.rows += reply.rows;
-        self.response_bytes += reply.bytes;
+        self.rows_read += reply.row_count;
+        self.response_bytes += reply.response_bytes;
     }
 
     /// Returns the time, rows and bytes, each divided by `divisor`.
@@ -92,7 +92,7 @@ impl QueryTotals {
             Measurement::new(
                 format!("{label}: rows read"),
                 count_limit,
-                self.rows as f64 / divisor,
+                self.rows_read as f64 / divisor,
             ),
             Measurement::new(
                 format!("{label}: bytes sent"),
@@ -113,15 +113,15 @@ impl QueryTotals {
 }
 
 /// Measures all kinds of reads in a group that holds `object_count` objects.
-pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>> {
-    let (mut open_times, mut open_group) = (Vec::new(), None);
+pub(super) fn measure_reads(dir: &Path, object_count: u64) -> Result<Vec<Measurement>> {
+    let (mut open_times, mut opened_group) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {
-        drop(open_group.take());
+        drop(opened_group.take());
         let start_time = Instant::now();
-        open_group = Some(ObjectGroup::open(dir)?);
+        opened_group = Some(ObjectGroup::open(dir)?);
         open_times.push(start_time.elapsed());
     }
-    let Some(group) = open_group else {
+    let Some(group) = opened_group else {
         bail!("the metadata group's tables were not opened")
     };
     let open_seconds = super::median_seconds(&mut open_times);
@@ -138,9 +138,9 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
         ("middle", Some(1 << 31)),
         ("last", Some(u32::MAX - last_page_ring_distance as u32)),
     ];
-    for (page_name, start_position) in pages {
+    for (page_name, start_ring_position) in pages {
         measurements.extend(
-            measure_list_pages(&group, start_position, None)?
+            measure_list_pages(&group, start_ring_position, None)?
                 .per_query_measurements(&format!("LIST, {page_name} page")),
         );
     }
@@ -153,9 +153,9 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
 
     let backup = group.measure_backup()?;
     ensure!(
-        backup.rows > object_count,
+        backup.row_count > object_count,
         "the backup snapshot has only {} rows; expected more rows than stored objects",
-        format_with_separators(backup.rows)
+        format_with_separators(backup.row_count)
     );
     measurements.extend([
         Measurement::new(
@@ -166,7 +166,7 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
         Measurement::new(
             "backup size: MB",
             GrowthLimit::Counted,
-            backup.bytes as f64 / 1e6,
+            backup.response_bytes as f64 / 1e6,
         ),
     ]);
     let peak_mib = peak_rss_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
@@ -196,7 +196,7 @@ fn measure_lookups(group: &ObjectGroup, object_count: u64) -> Result<QueryTotals
             is_found,
             "the metadata lookup did not find an object that the benchmark had stored"
         );
-        totals.add(&reply);
+        totals.add_query(&reply);
     }
     Ok(totals)
 }
@@ -224,7 +224,7 @@ fn measure_list_pages(
             "a LIST query returned a page of {} keys instead of a full page",
             page.entries.len()
         );
-        totals.add(&reply);
+        totals.add_query(&reply);
     }
     Ok(totals)
 }
@@ -250,7 +250,7 @@ fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
             bail!("unexpected response type from the metadata group to a query for object versions")
         };
         version_count += page.entries.len();
-        totals.add(&reply);
+        totals.add_query(&reply);
     }
     ensure!(version_count > 0, "the lifecycle scan listed no versions");
     Ok(totals.to_measurements(
@@ -279,27 +279,27 @@ fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measur
         };
         stripe_count += page.items.len() as u64;
         cursor = page.up_to;
-        totals.add(&reply);
+        totals.add_query(&reply);
         if cursor.is_none() {
             break;
         }
     }
-    let expected_count = object_count
+    let expected_stripe_count = object_count
         .div_ceil(OBJECTS_PER_STRIPE)
         .div_ceil(PLACEMENT_GROUP_COUNT);
     ensure!(
-        stripe_count == expected_count,
-        "found {stripe_count} stripes in a placement group; expected {expected_count}"
+        stripe_count == expected_stripe_count,
+        "found {stripe_count} stripes in a placement group; expected {expected_stripe_count}"
     );
     // Check the row count directly. A full table scan also reads a constant number of rows per
     // stripe found, so the growth check alone would not detect one.
     let max_row_count =
         stripe_count * ROWS_PER_STRIPE + u64::from(totals.query_count) * EXTRA_ROWS_PER_PAGE;
     ensure!(
-        totals.rows <= max_row_count,
+        totals.rows_read <= max_row_count,
         "{} rows were read to find {stripe_count} stripes: the index of stripes by placement \
          group was not used",
-        totals.rows
+        totals.rows_read
     );
     let growth_limits = [GrowthLimit::Constant, GrowthLimit::Fixed];
     let [time_measurement, rows_measurement, bytes_measurement] = totals.to_measurements(

@@ -4,7 +4,7 @@
 //! A real metadata replica runs in this process, together with a gateway's metadata client and
 //! caches. Each reported time is the combined CPU time of the replica and the client.
 
-use super::ScaleRun;
+use super::RunControl;
 use super::growth::{GrowthLimit, Measurement};
 use anyhow::{Context, Result, ensure};
 use rustix::time::{ClockId, clock_gettime};
@@ -20,7 +20,7 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_metadata_client::backup::{Backup, BackupChain, Catalogue, GroupSnapshot, UsedIds};
-use tenfour_metadata_client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::{Metadata, MetadataClientOptions};
 use tenfour_ops::requester::{POLICY_DOCUMENT, Requester, iam_directory};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_rdma::ClusterKey;
@@ -42,14 +42,19 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the measurements on a cluster with `user_count` users. Blocks, so it must run on a blocking
 /// thread of a Tokio runtime.
-pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result<Vec<Measurement>> {
+pub(super) fn measure_user_costs(
+    run: &RunControl<'_>,
+    dir: &Path,
+    user_count: u64,
+) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen_address: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (cluster_key, peers) = (
         ClusterKey::generate(),
         BTreeMap::from([(1, listen_address)]),
     );
-    let client_config = MetadataConfig::new(CLUSTER_ID, cluster_key.clone(), vec![listen_address]);
+    let client_config =
+        MetadataClientOptions::new(CLUSTER_ID, cluster_key.clone(), vec![listen_address]);
     let mut replica_config = MetadataServerConfig::new(
         1,
         CLUSTER_ID,
@@ -78,10 +83,10 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
         replica_config.clone(),
         &client_config,
         async |_| {
-            let initial_cpu_time = cpu_time();
-            let metadata = Metadata::connect(client_config.clone()).await?;
+            let initial_cpu_time = process_cpu_time();
+            let metadata_client = Metadata::connect(client_config.clone()).await?;
             ensure!(
-                may_read(&metadata.config(), 0)?,
+                may_get_object(&metadata_client.config(), 0)?,
                 "a user cannot read its own bucket"
             );
             let gateway_start_measurement =
@@ -89,24 +94,24 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
             let mut measurements = vec![
                 measure_policy_change(
                     "user policy change",
-                    &metadata,
+                    &metadata_client,
                     user_count,
                     user_policy_command,
                 )
                 .await?,
                 measure_policy_change(
                     "bucket policy change",
-                    &metadata,
+                    &metadata_client,
                     user_count,
                     bucket_policy_command,
                 )
                 .await?,
-                measure_authorization(&metadata.config(), user_count)?,
+                measure_authorization(&metadata_client.config(), user_count)?,
                 gateway_start_measurement,
             ];
             run.check_interrupted()?;
-            let initial_cpu_time = cpu_time();
-            let backup = back_up(&metadata).await?;
+            let initial_cpu_time = process_cpu_time();
+            let backup = back_up(&metadata_client).await?;
             measurements.push(cpu_time_measurement_since("backup", initial_cpu_time));
             let backup_bytes: u64 = backup
                 .0
@@ -124,7 +129,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
     ))?;
 
     let (initial_cpu_time, restored_config) = (
-        cpu_time(),
+        process_cpu_time(),
         MetadataServerConfig {
             dir: dir.join("restored"),
             ..replica_config
@@ -134,8 +139,8 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
     runtime.block_on(with_replica(
         restored_config,
         &client_config,
-        async |metadata| {
-            let config = metadata.config();
+        async |metadata_client| {
+            let config = metadata_client.config();
             let user_and_bucket_counts = (config.users.len() as u64, config.settings.len() as u64);
             ensure!(
                 user_and_bucket_counts == (user_count + 1, user_count * BUCKETS_PER_USER),
@@ -152,7 +157,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
     Ok(measurements)
 }
 
-fn cpu_time() -> Duration {
+fn process_cpu_time() -> Duration {
     read_clock(ClockId::ProcessCPUTime)
 }
 
@@ -164,21 +169,23 @@ fn cpu_time_measurement_since(label: &str, initial_cpu_time: Duration) -> Measur
     Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Proportional,
-        (cpu_time() - initial_cpu_time).as_secs_f64() * 1e3,
+        (process_cpu_time() - initial_cpu_time).as_secs_f64() * 1e3,
     )
 }
 
-/// Starts a replica, runs `work` with a client connected to it, and shuts the replica down.
+/// Starts a replica, runs `use_client` with a client connected to it, and shuts the replica down.
 async fn with_replica<T>(
     replica_config: MetadataServerConfig,
-    client_config: &MetadataConfig,
-    work: impl AsyncFnOnce(Metadata) -> Result<T>,
+    client_config: &MetadataClientOptions,
+    use_client: impl AsyncFnOnce(Metadata) -> Result<T>,
 ) -> Result<T> {
     let server = MetadataServer::start(replica_config).await?;
     let deadline = Instant::now() + START_TIMEOUT.scaled();
     let result = loop {
         match Metadata::connect(client_config.clone()).await {
-            Ok(metadata) if !metadata.index_groups().is_empty() => break work(metadata).await,
+            Ok(metadata_client) if !metadata_client.index_groups().is_empty() => {
+                break use_client(metadata_client).await;
+            }
             _ if Instant::now() > deadline => {
                 break Err(anyhow::anyhow!("the metadata replica did not start"));
             }
@@ -235,7 +242,7 @@ fn bucket_policy(user_number: u64, denies_get: bool) -> Result<String> {
 
 /// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
 /// Creating them through Raft would be slow, because each bucket would wait for a log flush.
-fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
+fn populate_replica(run: &RunControl<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
     let (mut cluster_group, mut object_group) = (
         ClusterGroup::open(replica_dir)?,
         ObjectGroup::open(replica_dir)?,
@@ -244,7 +251,7 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
         (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize))
     {
         run.check_interrupted()?;
-        let (mut change, mut bucket_commands) = (
+        let (mut identity_change, mut bucket_commands) = (
             IdentityChange {
                 expected_revision: identity_revision,
                 ..IdentityChange::default()
@@ -272,11 +279,11 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
                 POLICY_DOCUMENT.to_owned(),
                 build_policy(user_number, false, "")?,
             );
-            let document_name =
+            let document_key =
                 directory::document_key::<directory::User>(&credentials.display_name);
-            change
+            identity_change
                 .documents
-                .push((document_name, Some(serde_json::to_string(&user)?)));
+                .push((document_key, Some(serde_json::to_string(&user)?)));
             for bucket_number in 0..BUCKETS_PER_USER {
                 let documents = [(
                     POLICY_DOCUMENT.to_owned(),
@@ -293,10 +300,12 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
                     },
                 });
             }
-            change.put_users.push(credentials);
+            identity_change.put_users.push(credentials);
         }
-        cluster_group.apply(&[ClusterCommand::ChangeIdentities { change }])?;
-        cluster_group.apply(&bucket_commands)?;
+        cluster_group.apply_commands(&[ClusterCommand::ChangeIdentities {
+            change: identity_change,
+        }])?;
+        cluster_group.apply_commands(&bucket_commands)?;
         cluster_group.apply_fences(&mut object_group)?;
     }
     cluster_group.checkpoint()?;
@@ -305,7 +314,7 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
 
 /// Returns whether the user may GET an object from their first bucket. Uses the same check as a
 /// gateway.
-fn may_read(config: &Config, user_number: u64) -> Result<bool> {
+fn may_get_object(config: &Config, user_number: u64) -> Result<bool> {
     let access_request = Requester::new(&credentials_for_user(user_number).access_key, SECRET_KEY)
         .access_request(bucket_name(user_number, 0)?, None);
     Ok(access_request
@@ -339,7 +348,7 @@ fn bucket_policy_command(
     user_number: u64,
     denies_get: bool,
 ) -> Result<ClusterCommand> {
-    let bucket_id = config
+    let bucket = config
         .buckets
         .get(&bucket_name(user_number, 0)?)
         .context("a benchmark bucket is missing from the cluster configuration")?
@@ -348,38 +357,35 @@ fn bucket_policy_command(
         name: POLICY_DOCUMENT.to_owned(),
         text: Some(bucket_policy(user_number, denies_get)?),
     };
-    Ok(ClusterCommand::ChangeBucket {
-        bucket: bucket_id,
-        change,
-    })
+    Ok(ClusterCommand::ChangeBucket { bucket, change })
 }
 
 /// Alternates between a policy that denies a user's GETs and one that allows them. Each change is
 /// timed from building the command until an authorization check reflects it.
 async fn measure_policy_change(
     label: &str,
-    metadata: &Metadata,
+    metadata_client: &Metadata,
     user_count: u64,
     build_command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
 ) -> Result<Measurement> {
     let (warm_up_count, mut initial_cpu_time) = (MEASURED_CHANGES / 10, Duration::ZERO);
     for iteration in 0..warm_up_count + MEASURED_CHANGES {
         if iteration == warm_up_count {
-            initial_cpu_time = cpu_time();
+            initial_cpu_time = process_cpu_time();
         }
         let (user_number, denies_get) = (
             iteration / 2 * user_count / MEASURED_CHANGES,
             iteration % 2 == 0,
         );
-        let command = build_command(&metadata.config(), user_number, denies_get)?;
-        metadata.cluster_command(command).await??;
+        let command = build_command(&metadata_client.config(), user_number, denies_get)?;
+        metadata_client.cluster_command(command).await??;
         ensure!(
-            may_read(&*metadata.refresh_config().await?, user_number)? != denies_get,
+            may_get_object(&*metadata_client.refresh_config().await?, user_number)? != denies_get,
             "a policy change did not affect the user's access"
         );
     }
     let cpu_ms_per_change =
-        (cpu_time() - initial_cpu_time).as_secs_f64() * 1e3 / MEASURED_CHANGES as f64;
+        (process_cpu_time() - initial_cpu_time).as_secs_f64() * 1e3 / MEASURED_CHANGES as f64;
     Ok(Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Flat,
@@ -392,7 +398,7 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
     let initial_cpu_time = read_clock(ClockId::ThreadCPUTime);
     for request_number in 0..MEASURED_AUTHORIZATIONS {
         ensure!(
-            may_read(
+            may_get_object(
                 config,
                 request_number % ACTIVE_USERS * user_count / ACTIVE_USERS
             )?,
@@ -410,20 +416,20 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
 }
 
 /// Backs up the metadata. Returns the backup's catalogue, and the snapshot of each metadata group.
-async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
+async fn back_up(metadata_client: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
-    for mut export in metadata.export_all().await? {
+    for mut export in metadata_client.export_all().await? {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next_chunk().await? {
             snapshot.extend_from_slice(&chunk);
         }
-        let bytes = snapshot.len() as u64;
+        let snapshot_bytes = snapshot.len() as u64;
         catalogue_entries.push(GroupSnapshot {
             group: export.group,
             applied_index: export.applied_index,
             first_chunk_number: 1,
             chunk_count: 1,
-            bytes,
+            bytes: snapshot_bytes,
         });
         snapshots.push(snapshot);
     }
@@ -458,9 +464,9 @@ fn restore_to(
             chain: &BackupChain::from(Backup::from(catalogue)),
             open_snapshot: &mut open_snapshot,
         },
-        other_replicas: &BTreeMap::new(),
+        other_replica_addresses: &BTreeMap::new(),
         used_ids: &UsedIds::default(),
-        shards: None,
+        shards_on_disks: None,
         on_mismatch: &mut |_| {},
     };
     let (restored_state, _) = stage_restore(&BTreeMap::from([(1, location)]), restore_input)?;

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 /// The keys and sizes of a checkpoint.
 #[derive(Clone, Debug)]
 pub(super) struct CheckpointLayout {
-    pub(super) prefix: String,
+    pub(super) key_prefix: String,
     /// Size of each rank's state.
     pub(super) bytes_per_rank: u64,
     pub(super) part_bytes: u64,
@@ -26,7 +26,7 @@ pub(super) enum CheckpointPhase {
 
 impl CheckpointLayout {
     fn key(&self, rank: u16) -> String {
-        format!("{}rank-{rank:05}", self.prefix)
+        format!("{}rank-{rank:05}", self.key_prefix)
     }
 
     /// Returns the offset and content of each part of a rank's state.
@@ -103,15 +103,15 @@ impl CheckpointLayout {
     ) -> Result<RequestStats> {
         let mut rank_tasks = JoinSet::new();
         for (rank, mut worker) in (0..).zip(workers) {
-            let checkpoint = self.clone();
+            let layout = self.clone();
             rank_tasks.spawn(async move {
                 let mut stats = RequestStats::new()?;
                 match phase {
                     CheckpointPhase::Save => {
-                        checkpoint.save(rank, None, &mut worker, &mut stats).await?;
+                        layout.save(rank, None, &mut worker, &mut stats).await?;
                     }
                     CheckpointPhase::Resume => {
-                        checkpoint
+                        layout
                             .read_back(rank, usize::MAX, None, &mut worker, &mut stats)
                             .await?;
                     }

@@ -6,7 +6,7 @@
 //! next batch meanwhile.
 
 use super::read::{ObjectCursor, read_image_batch};
-use super::set::{DataSet, Object};
+use super::set::{DataSet, DataSetObject};
 use super::tally::RequestStats;
 use crate::transport::Worker;
 use anyhow::Result;
@@ -42,10 +42,10 @@ impl TrainingPlan {
         &self,
         data_set: &DataSet,
         worker_count: usize,
-    ) -> Vec<Vec<Object>> {
+    ) -> Vec<Vec<DataSetObject>> {
         let mut rng = StdRng::seed_from_u64(0);
         let shuffled_epoch = |_| {
-            let mut images: Vec<Object> = data_set.images().collect();
+            let mut images: Vec<DataSetObject> = data_set.images().collect();
             images.shuffle(&mut rng);
             images
         };
@@ -64,7 +64,7 @@ impl TrainingPlan {
         &self,
         data_set: &DataSet,
         worker_count: usize,
-    ) -> Vec<Vec<Object>> {
+    ) -> Vec<Vec<DataSetObject>> {
         distribute_round_robin(
             &(0..self.epoch_count)
                 .flat_map(|_| data_set.shards())
@@ -77,16 +77,16 @@ impl TrainingPlan {
 
 /// Returns each worker's objects. Workers take turns receiving `chunk_size` objects.
 fn distribute_round_robin(
-    objects: &[Object],
+    objects: &[DataSetObject],
     chunk_size: usize,
     worker_count: usize,
-) -> Vec<Vec<Object>> {
-    let mut assignments = vec![Vec::new(); worker_count.max(1)];
+) -> Vec<Vec<DataSetObject>> {
+    let mut objects_by_worker = vec![Vec::new(); worker_count.max(1)];
     for (chunk_index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
-        let worker_index = chunk_index % assignments.len();
-        assignments[worker_index].extend_from_slice(chunk);
+        let worker_index = chunk_index % objects_by_worker.len();
+        objects_by_worker[worker_index].extend_from_slice(chunk);
     }
-    assignments
+    objects_by_worker
 }
 
 pub(super) struct TrainingResult {
@@ -100,12 +100,12 @@ pub(super) struct TrainingResult {
 pub(super) async fn run_training(
     data_set: &Arc<DataSet>,
     plan: TrainingPlan,
-    workers: Vec<(Worker, Vec<Object>)>,
+    workers_and_objects: Vec<(Worker, Vec<DataSetObject>)>,
 ) -> Result<TrainingResult> {
     let mut tasks = JoinSet::new();
     let mut batch_queues = VecDeque::new();
-    for (worker, objects) in workers {
-        let (sender, queue) = mpsc::channel(PREFETCH_BATCHES);
+    for (worker, objects) in workers_and_objects {
+        let (batch_size_sender, queue) = mpsc::channel(PREFETCH_BATCHES);
         batch_queues.push_back(queue);
         tasks.spawn(run_worker(
             data_set.clone(),
@@ -113,13 +113,13 @@ pub(super) async fn run_training(
             objects,
             plan,
             BatchBuilder {
-                batch_size_sender: sender,
+                batch_size_sender,
                 batch_size: plan.batch_size as u64,
                 pending_image_count: 0,
             },
         ));
     }
-    let mut gpu = Gpu {
+    let mut gpu = SimulatedGpu {
         step_time: plan.step_time,
         busy_until: Instant::now(),
         idle_time: Duration::ZERO,
@@ -153,7 +153,7 @@ pub(super) async fn run_training(
 async fn run_worker(
     data_set: Arc<DataSet>,
     mut worker: Worker,
-    objects: Vec<Object>,
+    objects: Vec<DataSetObject>,
     plan: TrainingPlan,
     mut batch_builder: BatchBuilder,
 ) -> Result<RequestStats> {
@@ -162,7 +162,7 @@ async fn run_worker(
         for images in objects.chunks(plan.batch_size) {
             let result = read_image_batch(&data_set, images, &mut worker, &mut stats).await;
             batch_builder
-                .send(result.map(|()| images.len() as u64))
+                .send_batch_size(result.map(|()| images.len() as u64))
                 .await;
         }
         return Ok(stats);
@@ -170,11 +170,11 @@ async fn run_worker(
     for object in objects {
         let mut cursor = ObjectCursor::new(&data_set, object);
         loop {
-            match cursor.next(&mut worker, &mut stats).await {
+            match cursor.read_next_range(&mut worker, &mut stats).await {
                 Ok(Some(image_count)) => batch_builder.add_images(image_count).await,
                 Ok(None) => break,
                 Err(error) => {
-                    batch_builder.send(Err(error)).await;
+                    batch_builder.send_batch_size(Err(error)).await;
                     return Ok(stats);
                 }
             }
@@ -196,25 +196,25 @@ impl BatchBuilder {
         self.pending_image_count += image_count;
         while self.pending_image_count >= self.batch_size {
             self.pending_image_count -= self.batch_size;
-            self.send(Ok(self.batch_size)).await;
+            self.send_batch_size(Ok(self.batch_size)).await;
         }
     }
 
     /// Sends the remaining images as a final, partial batch.
     async fn finish(self) {
         if self.pending_image_count > 0 {
-            self.send(Ok(self.pending_image_count)).await;
+            self.send_batch_size(Ok(self.pending_image_count)).await;
         }
     }
 
-    async fn send(&self, batch_size_result: Result<u64>) {
+    async fn send_batch_size(&self, batch_size_result: Result<u64>) {
         // The receiver is dropped only after a worker has failed. This task is then aborted too, so
         // a send error can be ignored.
         let _ = self.batch_size_sender.send(batch_size_result).await;
     }
 }
 
-struct Gpu {
+struct SimulatedGpu {
     /// Compute time for a full batch.
     step_time: Duration,
     /// When the GPU finishes all batches that it has accepted.
@@ -222,7 +222,7 @@ struct Gpu {
     idle_time: Duration,
 }
 
-impl Gpu {
+impl SimulatedGpu {
     /// Accepts a batch that arrives at `now`. `batch_fraction` is its size relative to a full batch.
     /// Returns the time at which its computation starts, which is also when the GPU can accept the
     /// next batch.
@@ -243,7 +243,7 @@ mod tests {
     fn gpu_is_idle_only_without_input() {
         let started_at = Instant::now();
         let at_ms = |ms| started_at + Duration::from_millis(ms);
-        let mut gpu = Gpu {
+        let mut gpu = SimulatedGpu {
             step_time: Duration::from_millis(10),
             busy_until: started_at,
             idle_time: Duration::ZERO,
@@ -281,7 +281,8 @@ mod tests {
         );
         let mut all_images = assignments.concat();
         all_images.sort_by_key(|object| data_set.key(*object));
-        let two_epochs: Vec<Object> = data_set.images().flat_map(|image| [image, image]).collect();
+        let two_epochs: Vec<DataSetObject> =
+            data_set.images().flat_map(|image| [image, image]).collect();
         assert_eq!(all_images, two_epochs);
         assert_ne!(assignments[0][..4], two_epochs[..4]);
         let shard_count = data_set.shards().count();

@@ -26,14 +26,14 @@ mod store;
 mod tally;
 mod tenants;
 
-use super::cost::Cost;
+use super::cost::OperationCost;
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::transport::Transport;
 use anyhow::{Context, Result, bail, ensure};
 use checkpoint::{CheckpointLayout, CheckpointPhase};
 use clap::value_parser;
 use loader::TrainingPlan;
-use report::Row;
+use report::WorkloadResult;
 use serde_json::{Value, json};
 use set::DataSet;
 use std::path::PathBuf;
@@ -46,11 +46,11 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::WireEncryption;
 
 /// S3's minimum size for every part of a multipart upload except the last.
-const PART_SIZE_MIN: ByteSize = ByteSize::mib(5);
+const PART_SIZE_MIN: ByteSize = ByteSize::from_mib(5);
 /// Maximum average image size. Each worker holds one image in memory.
-const IMAGE_SIZE_MAX: ByteSize = ByteSize::mib(64);
+const IMAGE_SIZE_MAX: ByteSize = ByteSize::from_mib(64);
 /// Maximum total size of the images that are read with one `get_many` call.
-const BATCH_SIZE_MAX: ByteSize = ByteSize::mib(128);
+const BATCH_BUFFER_SIZE_MAX: ByteSize = ByteSize::from_mib(128);
 
 /// Options of `tenfour bench train`.
 #[derive(clap::Args, Clone, Debug)]
@@ -172,14 +172,14 @@ impl TrainArguments {
     /// Size of a worker's buffer for `get_many`, or `None` if a batch is too large for one call.
     fn batch_buffer_size(&self) -> Option<ByteSize> {
         let size = ByteSize(u64::from(self.batch) * self.image_size.0 * 3 / 2);
-        (self.batch as usize <= BATCH_ITEMS_MAX && size <= BATCH_SIZE_MAX).then_some(size)
+        (self.batch as usize <= BATCH_ITEMS_MAX && size <= BATCH_BUFFER_SIZE_MAX).then_some(size)
     }
 
     /// Size of the largest buffer that a worker needs in any workload.
     fn max_buffer_size(&self) -> ByteSize {
         self.part
             .min(self.checkpoint)
-            .max(ByteSize(read::RANGE_BYTES))
+            .max(ByteSize(read::SHARD_RANGE_BYTES))
             .max(self.batch_buffer_size().unwrap_or_default())
             .max(ByteSize(self.image_size.0 * 2))
     }
@@ -231,11 +231,11 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
             rows.push(row);
         }
     }
-    report::print_results_table(&rows, &gateway.processes);
+    report::print_results_table(&rows, &gateway.server_processes);
     if let Some(path) = &arguments.json {
-        let rows: Vec<Value> = rows.iter().map(report::to_json).collect();
-        let document = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_count, "rows": rows });
-        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+        let json_rows: Vec<Value> = rows.iter().map(report::to_json).collect();
+        let json_report = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_count, "rows": json_rows });
+        std::fs::write(path, serde_json::to_vec_pretty(&json_report)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
@@ -294,7 +294,7 @@ impl WorkloadRunner<'_> {
         workload: Workload,
         route: &Route,
         transport: &Transport,
-    ) -> Result<Row> {
+    ) -> Result<WorkloadResult> {
         match workload {
             Workload::SingleImageGets | Workload::BatchedImageGets | Workload::TarShards => {
                 self.measure_epochs(workload, transport).await
@@ -311,7 +311,11 @@ impl WorkloadRunner<'_> {
         }
     }
 
-    async fn measure_epochs(&self, workload: Workload, transport: &Transport) -> Result<Row> {
+    async fn measure_epochs(
+        &self,
+        workload: Workload,
+        transport: &Transport,
+    ) -> Result<WorkloadResult> {
         let arguments = self.arguments;
         let (epoch_count, batch_size, step_time) = (
             usize::from(arguments.epochs),
@@ -325,34 +329,34 @@ impl WorkloadRunner<'_> {
             uses_get_many: workload == Workload::BatchedImageGets,
         };
         let worker_count = usize::from(arguments.workers);
-        let assignments = match workload {
+        let objects_by_worker = match workload {
             Workload::SingleImageGets | Workload::BatchedImageGets => {
                 plan.assign_shuffled_images(&self.data_set, worker_count)
             }
             _ => plan.assign_shards_in_order(&self.data_set, worker_count),
         };
-        let workers = transport
+        let workers_and_objects = transport
             .create_workers(worker_count)
             .into_iter()
-            .zip(assignments)
+            .zip(objects_by_worker)
             .collect();
         let hits_before = self.read_cache_hit_count().await?;
-        let training_future = loader::run_training(&self.data_set, plan, workers);
+        let training_future = loader::run_training(&self.data_set, plan, workers_and_objects);
         let (training_result, cost) =
-            Cost::measure(&self.gateway.processes, training_future).await?;
+            OperationCost::measure(&self.gateway.server_processes, training_future).await?;
         let hits_after = self.read_cache_hit_count().await?;
-        let cache_hits = hits_before
+        let cache_hit_count = hits_before
             .zip(hits_after)
             .map(|(hits_before, hits_after)| hits_after.saturating_sub(hits_before));
-        Ok(Row {
+        Ok(WorkloadResult {
             workload,
             transport: transport.name.clone(),
             operation_count: training_result.images_processed,
-            bytes: training_result.stats.bytes,
+            transferred_bytes: training_result.stats.transferred_bytes,
             latency_stats: training_result.stats,
             cost,
             gpu_idle_time: (step_time > Duration::ZERO).then_some(training_result.gpu_idle_time),
-            cache_hits: cache_hits.filter(|_| workload != Workload::TarShards),
+            cache_hit_count: cache_hit_count.filter(|_| workload != Workload::TarShards),
             tenant_stats: Vec::new(),
         })
     }
@@ -362,61 +366,73 @@ impl WorkloadRunner<'_> {
         workload: Workload,
         phase: CheckpointPhase,
         transport: &Transport,
-    ) -> Result<Row> {
+    ) -> Result<WorkloadResult> {
         let workers = transport.create_workers(usize::from(self.arguments.ranks));
-        let checkpoint = self.checkpoint_under_prefix("checkpoint");
-        let run_future = checkpoint.run_all_ranks(phase, workers);
-        let (stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
-        Ok(Row {
+        let checkpoint_layout = self.checkpoint_layout_in("checkpoint");
+        let run_future = checkpoint_layout.run_all_ranks(phase, workers);
+        let (stats, cost) =
+            OperationCost::measure(&self.gateway.server_processes, run_future).await?;
+        Ok(WorkloadResult {
             workload,
             transport: transport.name.clone(),
             operation_count: stats.request_count(),
-            bytes: stats.bytes,
+            transferred_bytes: stats.transferred_bytes,
             latency_stats: stats,
             cost,
             gpu_idle_time: None,
-            cache_hits: None,
+            cache_hit_count: None,
             tenant_stats: Vec::new(),
         })
     }
 
-    async fn measure_tenants(&self, route: &Route, transport: &Transport) -> Result<Row> {
+    async fn measure_tenants(
+        &self,
+        route: &Route,
+        transport: &Transport,
+    ) -> Result<WorkloadResult> {
         let mut tenant_transports = Vec::new();
         for _ in 0..self.arguments.tenants {
             tenant_transports.push(self.connect(route, tenants::WORKERS_PER_TENANT).await?);
         }
-        let checkpoint = self.checkpoint_under_prefix("tenants");
+        let checkpoint_layout = self.checkpoint_layout_in("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
-        let run_future =
-            tenants::run_tenants(&self.data_set, &checkpoint, &tenant_transports, duration);
-        let (tenant_stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
+        let run_future = tenants::run_tenants(
+            &self.data_set,
+            &checkpoint_layout,
+            &tenant_transports,
+            duration,
+        );
+        let (tenant_stats, cost) =
+            OperationCost::measure(&self.gateway.server_processes, run_future).await?;
         let mut total_stats = RequestStats::new()?;
         for tenant in &tenant_stats {
-            total_stats.merge(&tenant.image_requests)?;
-            total_stats.merge(&tenant.other_requests)?;
+            total_stats.merge(&tenant.image_request_stats)?;
+            total_stats.merge(&tenant.other_request_stats)?;
         }
-        let image_stats = tenant_stats.iter().map(|tenant| &tenant.image_requests);
+        let image_stats = tenant_stats
+            .iter()
+            .map(|tenant| &tenant.image_request_stats);
         let slowest_tenant_stats = image_stats
             .max_by(|left, right| left.quantile_ms(0.99).total_cmp(&right.quantile_ms(0.99)));
-        Ok(Row {
+        Ok(WorkloadResult {
             workload: Workload::Tenants,
             transport: transport.name.clone(),
             operation_count: total_stats.request_count(),
-            bytes: total_stats.bytes,
+            transferred_bytes: total_stats.transferred_bytes,
             latency_stats: slowest_tenant_stats
                 .context("the multi-tenant workload has no tenants to report on")?
                 .clone(),
             cost,
             gpu_idle_time: None,
-            cache_hits: None,
+            cache_hit_count: None,
             tenant_stats,
         })
     }
 
-    fn checkpoint_under_prefix(&self, directory_name: &str) -> CheckpointLayout {
+    fn checkpoint_layout_in(&self, directory_name: &str) -> CheckpointLayout {
         let (bytes_per_rank, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
         CheckpointLayout {
-            prefix: format!("train/{directory_name}/"),
+            key_prefix: format!("train/{directory_name}/"),
             bytes_per_rank,
             part_bytes,
         }

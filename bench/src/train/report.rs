@@ -3,14 +3,14 @@
 use super::Workload;
 use super::tally::RequestStats;
 use super::tenants::TenantStats;
-use crate::cost::Cost;
+use crate::cost::OperationCost;
 use crate::processes::MeasuredProcesses;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_daemon::table;
 
 /// The result of one workload on one transport. It becomes one row of the results table.
-pub(super) struct Row {
+pub(super) struct WorkloadResult {
     pub(super) workload: Workload,
     pub(super) transport: String,
     /// Number of images for an epoch workload; number of requests for the other workloads.
@@ -19,23 +19,23 @@ pub(super) struct Row {
     /// requests. For the tenant workload, they cover only the image GETs of the tenant with the
     /// highest p99.
     pub(super) latency_stats: RequestStats,
-    pub(super) bytes: u64,
-    pub(super) cost: Cost,
+    pub(super) transferred_bytes: u64,
+    pub(super) cost: OperationCost,
     /// Time that the simulated GPU spent waiting for data. Set only for epoch workloads with a
     /// non-zero `--step`.
     pub(super) gpu_idle_time: Option<Duration>,
     /// Number of image GETs served from the gateways' cache, if known.
-    pub(super) cache_hits: Option<u64>,
+    pub(super) cache_hit_count: Option<u64>,
     pub(super) tenant_stats: Vec<TenantStats>,
 }
 
-impl Row {
+impl WorkloadResult {
     fn operations_per_second(&self) -> f64 {
         self.operation_count as f64 / self.cost.elapsed_seconds
     }
 
     fn mb_per_s(&self) -> f64 {
-        self.bytes as f64 / 1e6 / self.cost.elapsed_seconds
+        self.transferred_bytes as f64 / 1e6 / self.cost.elapsed_seconds
     }
 
     /// Converts a total in seconds to milliseconds per operation.
@@ -48,11 +48,11 @@ impl Row {
     }
 
     fn cached_percent(&self) -> Option<f64> {
-        Some(self.cache_hits? as f64 * 100.0 / self.operation_count.max(1) as f64)
+        Some(self.cache_hit_count? as f64 * 100.0 / self.operation_count.max(1) as f64)
     }
 }
 
-pub(super) fn print_results_table(rows: &[Row], processes: &MeasuredProcesses) {
+pub(super) fn print_results_table(rows: &[WorkloadResult], processes: &MeasuredProcesses) {
     let mut header = vec![
         "workload",
         "transport",
@@ -71,7 +71,7 @@ pub(super) fn print_results_table(rows: &[Row], processes: &MeasuredProcesses) {
     }
     let format_percent =
         |percent: Option<f64>| percent.map_or("-".to_owned(), |percent| format!("{percent:.0}"));
-    let format_row = |row: &Row| {
+    let format_row = |row: &WorkloadResult| {
         let mut cells = vec![
             row.workload.name().to_owned(),
             row.transport.clone(),
@@ -107,8 +107,9 @@ pub(super) fn print_results_table(rows: &[Row], processes: &MeasuredProcesses) {
         .iter()
         .filter(|row| row.workload == Workload::BatchedImageGets)
     {
-        let server_cpu_ms = |row: &Row| row.ms_per_op(row.cost.total_server_cpu_seconds());
-        let is_baseline = |row: &&Row| {
+        let server_cpu_ms =
+            |row: &WorkloadResult| row.ms_per_op(row.cost.total_server_cpu_seconds());
+        let is_baseline = |row: &&WorkloadResult| {
             row.workload == Workload::SingleImageGets && row.transport == batch_row.transport
         };
         if let Some(single_get_row) = rows
@@ -126,21 +127,21 @@ pub(super) fn print_results_table(rows: &[Row], processes: &MeasuredProcesses) {
     }
 }
 
-pub(super) fn to_json(row: &Row) -> Value {
+pub(super) fn to_json(row: &WorkloadResult) -> Value {
     let tenant_to_json = |tenant: &TenantStats| {
         json!({
-            "images": tenant.image_requests.request_count(),
-            "other_requests": tenant.other_requests.request_count(),
-            "bytes": tenant.image_requests.bytes + tenant.other_requests.bytes,
-            "p50_ms": tenant.image_requests.quantile_ms(0.5),
-            "p99_ms": tenant.image_requests.quantile_ms(0.99),
+            "images": tenant.image_request_stats.request_count(),
+            "other_requests": tenant.other_request_stats.request_count(),
+            "bytes": tenant.image_request_stats.transferred_bytes + tenant.other_request_stats.transferred_bytes,
+            "p50_ms": tenant.image_request_stats.quantile_ms(0.5),
+            "p99_ms": tenant.image_request_stats.quantile_ms(0.99),
         })
     };
     json!({
         "load": row.workload.name(),
         "over": row.transport,
         "operations": row.operation_count,
-        "bytes": row.bytes,
+        "bytes": row.transferred_bytes,
         "seconds": row.cost.elapsed_seconds,
         "operations_per_second": row.operations_per_second(),
         "mb_per_s": row.mb_per_s(),

@@ -10,7 +10,7 @@ use tenfour_report::units::ByteSize;
 
 /// Identifies an object of the data set by its number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Object {
+pub(super) enum DataSetObject {
     Image(usize),
     TarShard(usize),
 }
@@ -19,7 +19,7 @@ pub(super) enum Object {
 /// every parameter that determines its content, so objects from earlier runs can be reused.
 pub(super) struct DataSet {
     seed: u64,
-    prefix: String,
+    key_prefix: String,
     image_sizes: Vec<u64>,
     /// The range of image numbers in each tar shard.
     shard_image_ranges: Vec<Range<usize>>,
@@ -45,57 +45,57 @@ impl DataSet {
         let shard_image_ranges = split_into_shards(&image_sizes, shard_size.0);
         Self {
             seed,
-            prefix: format!("train/{seed}-{}/", average_image_size.0),
+            key_prefix: format!("train/{seed}-{}/", average_image_size.0),
             image_sizes,
             shard_image_ranges,
         }
     }
 
-    pub(super) fn prefix(&self) -> &str {
-        &self.prefix
+    pub(super) fn key_prefix(&self) -> &str {
+        &self.key_prefix
     }
 
-    pub(super) fn images(&self) -> impl Iterator<Item = Object> {
-        (0..self.image_sizes.len()).map(Object::Image)
+    pub(super) fn images(&self) -> impl Iterator<Item = DataSetObject> {
+        (0..self.image_sizes.len()).map(DataSetObject::Image)
     }
 
-    pub(super) fn shards(&self) -> impl Iterator<Item = Object> {
-        (0..self.shard_image_ranges.len()).map(Object::TarShard)
+    pub(super) fn shards(&self) -> impl Iterator<Item = DataSetObject> {
+        (0..self.shard_image_ranges.len()).map(DataSetObject::TarShard)
     }
 
-    pub(super) fn key(&self, object: Object) -> String {
-        let prefix = &self.prefix;
+    pub(super) fn key(&self, object: DataSetObject) -> String {
+        let key_prefix = &self.key_prefix;
         match object {
-            Object::Image(number) => format!("{prefix}images/{number:08}"),
-            Object::TarShard(number) => {
+            DataSetObject::Image(image_number) => format!("{key_prefix}images/{image_number:08}"),
+            DataSetObject::TarShard(shard_number) => {
                 let (image_count, shard_count) =
                     (self.image_sizes.len(), self.shard_image_ranges.len());
-                format!("{prefix}shards/{image_count}-in-{shard_count}/{number:05}.tar")
+                format!("{key_prefix}shards/{image_count}-in-{shard_count}/{shard_number:05}.tar")
             }
         }
     }
 
-    pub(super) fn object_size(&self, object: Object) -> u64 {
+    pub(super) fn object_size(&self, object: DataSetObject) -> u64 {
         match object {
-            Object::Image(number) => self.image_content(number).len(),
-            Object::TarShard(number) => {
+            DataSetObject::Image(image_number) => self.image_content(image_number).len(),
+            DataSetObject::TarShard(shard_number) => {
                 let image_numbers = self
                     .shard_image_ranges
-                    .get(number)
+                    .get(shard_number)
                     .cloned()
                     .unwrap_or_default();
                 shard_bytes(
                     image_numbers
-                        .map(|number| member_bytes(self.image_content(number).len()))
+                        .map(|image_number| member_bytes(self.image_content(image_number).len()))
                         .sum(),
                 )
             }
         }
     }
 
-    pub(super) fn image_content(&self, number: usize) -> Pattern {
-        let bytes = self.image_sizes.get(number).copied().unwrap_or(0);
-        Pattern::new(self.seed.rotate_left(32) ^ number as u64, bytes)
+    pub(super) fn image_content(&self, image_number: usize) -> Pattern {
+        let bytes = self.image_sizes.get(image_number).copied().unwrap_or(0);
+        Pattern::new(self.seed.rotate_left(32) ^ image_number as u64, bytes)
     }
 
     pub(super) fn tar_members(&self, shard_number: usize) -> Vec<TarMember> {
@@ -105,9 +105,9 @@ impl DataSet {
             .cloned()
             .unwrap_or_default();
         image_numbers
-            .map(|number| TarMember {
-                name: format!("{number:08}"),
-                content: self.image_content(number),
+            .map(|image_number| TarMember {
+                name: format!("{image_number:08}"),
+                content: self.image_content(image_number),
             })
             .collect()
     }
@@ -120,14 +120,14 @@ fn split_into_shards(image_sizes: &[u64], shard_size: u64) -> Vec<Range<usize>> 
     let shard_count = (total_bytes.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
     let mut shard_image_ranges = Vec::new();
     let (mut first_image_number, mut cumulative_bytes) = (0, 0);
-    for (number, image_size) in image_sizes.iter().enumerate() {
+    for (image_number, image_size) in image_sizes.iter().enumerate() {
         cumulative_bytes += member_bytes(*image_size);
         // The offset at which this shard would end in an exactly even split.
         let even_split_offset = u128::from(total_bytes) * (shard_image_ranges.len() as u128 + 1)
             / u128::from(shard_count);
         if u128::from(cumulative_bytes) >= even_split_offset {
-            shard_image_ranges.push(first_image_number..number + 1);
-            first_image_number = number + 1;
+            shard_image_ranges.push(first_image_number..image_number + 1);
+            first_image_number = image_number + 1;
         }
     }
     shard_image_ranges

@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use std::collections::VecDeque;
 use tenfour_client::Pattern;
-use tenfour_daemon::tar::{BLOCK_BYTES, header};
+use tenfour_daemon::tar::{BLOCK_BYTES, build_header};
 
 const TAR_BLOCK_BYTES: u64 = BLOCK_BYTES as u64;
 /// Size of the tar end-of-archive marker.
@@ -34,14 +34,14 @@ pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
         .map(|member| member_bytes(member.content.len()))
         .sum();
     let mut shard = vec![0; usize::try_from(shard_bytes(total_member_bytes))?];
-    let mut unwritten = shard.as_mut_slice();
+    let mut unwritten_buffer = shard.as_mut_slice();
     for TarMember { name, content } in members {
         let (member_buffer, remainder) =
-            unwritten.split_at_mut(usize::try_from(member_bytes(content.len()))?);
+            unwritten_buffer.split_at_mut(usize::try_from(member_bytes(content.len()))?);
         let (header_block, body) = member_buffer.split_at_mut(BLOCK_BYTES);
-        header_block.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
+        header_block.copy_from_slice(&build_header(name, usize::try_from(content.len())?, 0)?);
         content.copy_to(body);
-        unwritten = remainder;
+        unwritten_buffer = remainder;
     }
     Ok(shard)
 }
@@ -76,7 +76,7 @@ impl ShardVerifier {
             let member_len = member_bytes(content.len());
             let section_end = match self.offset_in_member {
                 ..TAR_BLOCK_BYTES => TAR_BLOCK_BYTES,
-                position if position < TAR_BLOCK_BYTES + content.len() => {
+                offset if offset < TAR_BLOCK_BYTES + content.len() => {
                     TAR_BLOCK_BYTES + content.len()
                 }
                 _ => member_len,
@@ -85,13 +85,13 @@ impl ShardVerifier {
                 .split_at(usize::try_from(section_end - self.offset_in_member)?.min(chunk.len()));
             let is_intact = match self.offset_in_member {
                 ..TAR_BLOCK_BYTES => {
-                    let header = header(name, usize::try_from(content.len())?, 0)?;
+                    let header = build_header(name, usize::try_from(content.len())?, 0)?;
                     header
                         .get(usize::try_from(self.offset_in_member)?..)
                         .is_some_and(|rest| rest.starts_with(section))
                 }
-                position if position < TAR_BLOCK_BYTES + content.len() => {
-                    content.matches(position - TAR_BLOCK_BYTES, section)
+                offset if offset < TAR_BLOCK_BYTES + content.len() => {
+                    content.matches(offset - TAR_BLOCK_BYTES, section)
                 }
                 _ => is_all_zeros(section),
             };

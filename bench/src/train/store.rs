@@ -1,6 +1,6 @@
 //! Uploads the training data set over HTTP, reusing objects from earlier runs.
 
-use super::set::{DataSet, Object};
+use super::set::{DataSet, DataSetObject};
 use super::shard::build_shard;
 use anyhow::Result;
 use bytes::Bytes;
@@ -9,22 +9,22 @@ use indicatif::ProgressBar;
 use std::collections::HashMap;
 use tenfour_client::{Body, S3};
 
-const IMAGE_CONCURRENCY: usize = 16;
-/// Lower than `IMAGE_CONCURRENCY`, because each tar archive of images (shard) is built entirely in
+const IMAGE_UPLOAD_CONCURRENCY: usize = 16;
+/// Lower than `IMAGE_UPLOAD_CONCURRENCY`, because each tar archive of images (shard) is built entirely in
 /// memory.
-const SHARD_CONCURRENCY: usize = 2;
+const SHARD_UPLOAD_CONCURRENCY: usize = 2;
 
 /// Uploads the objects that are missing or have the wrong size. Returns how many it uploaded.
 pub(super) async fn upload_missing_objects(
     data_set: &DataSet,
     bucket_client: &S3,
 ) -> Result<usize> {
-    let existing_sizes = list_object_sizes(bucket_client, data_set.prefix()).await?;
-    let is_missing = |object: &Object| {
+    let existing_sizes = list_object_sizes(bucket_client, data_set.key_prefix()).await?;
+    let is_missing = |object: &DataSetObject| {
         existing_sizes.get(&data_set.key(*object)) != Some(&data_set.object_size(*object))
     };
-    let missing_images: Vec<Object> = data_set.images().filter(is_missing).collect();
-    let missing_shards: Vec<Object> = data_set.shards().filter(is_missing).collect();
+    let missing_images: Vec<DataSetObject> = data_set.images().filter(is_missing).collect();
+    let missing_shards: Vec<DataSetObject> = data_set.shards().filter(is_missing).collect();
     let missing_count = missing_images.len() + missing_shards.len();
     if missing_count == 0 {
         return Ok(0);
@@ -36,15 +36,17 @@ pub(super) async fn upload_missing_objects(
     );
     let progress_bar = ProgressBar::new(missing_count as u64);
     for (objects, concurrency) in [
-        (missing_images, IMAGE_CONCURRENCY),
-        (missing_shards, SHARD_CONCURRENCY),
+        (missing_images, IMAGE_UPLOAD_CONCURRENCY),
+        (missing_shards, SHARD_UPLOAD_CONCURRENCY),
     ] {
-        let upload_object = |object: Object| async move {
+        let upload_object = |object: DataSetObject| async move {
             let body = match object {
-                Object::Image(number) => Body::from(data_set.image_content(number)),
-                Object::TarShard(number) => {
-                    Body::from(Bytes::from(build_shard(&data_set.tar_members(number))?))
+                DataSetObject::Image(image_number) => {
+                    Body::from(data_set.image_content(image_number))
                 }
+                DataSetObject::TarShard(shard_number) => Body::from(Bytes::from(build_shard(
+                    &data_set.tar_members(shard_number),
+                )?)),
             };
             bucket_client.put(&data_set.key(object), body).await?;
             anyhow::Ok(())

@@ -7,27 +7,27 @@ use std::time::Duration;
 /// Request statistics of one or more workers.
 #[derive(Clone)]
 pub(super) struct RequestStats {
-    pub(super) bytes: u64,
+    pub(super) transferred_bytes: u64,
     latency_ns: Histogram<u64>,
 }
 
 impl RequestStats {
     pub(super) fn new() -> Result<Self> {
         Ok(Self {
-            bytes: 0,
+            transferred_bytes: 0,
             latency_ns: Histogram::new(3)?,
         })
     }
 
     pub(super) fn record_request(&mut self, latency: Duration, bytes: u64) -> Result<()> {
         self.latency_ns.record(u64::try_from(latency.as_nanos())?)?;
-        self.bytes += bytes;
+        self.transferred_bytes += bytes;
         Ok(())
     }
 
     pub(super) fn merge(&mut self, other: &Self) -> Result<()> {
         self.latency_ns.add(&other.latency_ns)?;
-        self.bytes += other.bytes;
+        self.transferred_bytes += other.transferred_bytes;
         Ok(())
     }
 

@@ -4,7 +4,7 @@
 
 use super::checkpoint::CheckpointLayout;
 use super::read::ObjectCursor;
-use super::set::{DataSet, Object};
+use super::set::{DataSet, DataSetObject};
 use super::tally::RequestStats;
 use crate::transport::{Transport, Worker};
 use anyhow::Result;
@@ -31,15 +31,15 @@ const WORKER_JOBS: [WorkerJob; 4] = [
 pub(super) const WORKERS_PER_TENANT: usize = WORKER_JOBS.len();
 
 pub(super) struct TenantStats {
-    pub(super) image_requests: RequestStats,
+    pub(super) image_request_stats: RequestStats,
     /// Covers the range reads of tar shards, and the uploads and reads of checkpoint parts.
-    pub(super) other_requests: RequestStats,
+    pub(super) other_request_stats: RequestStats,
 }
 
 /// Runs all tenants concurrently for `duration`. `transports` holds one connection per tenant.
 pub(super) async fn run_tenants(
     data_set: &Arc<DataSet>,
-    checkpoint: &CheckpointLayout,
+    checkpoint_layout: &CheckpointLayout,
     transports: &[Transport],
     duration: Duration,
 ) -> Result<Vec<TenantStats>> {
@@ -48,16 +48,16 @@ pub(super) async fn run_tenants(
     let mut tenant_stats = Vec::new();
     for (tenant_index, transport) in (0..).zip(transports) {
         tenant_stats.push(TenantStats {
-            image_requests: RequestStats::new()?,
-            other_requests: RequestStats::new()?,
+            image_request_stats: RequestStats::new()?,
+            other_request_stats: RequestStats::new()?,
         });
         for (job, worker) in WORKER_JOBS
             .into_iter()
             .zip(transport.create_workers(WORKERS_PER_TENANT))
         {
-            let (data_set, checkpoint) = (data_set.clone(), checkpoint.clone());
+            let (data_set, checkpoint_layout) = (data_set.clone(), checkpoint_layout.clone());
             tasks.spawn(async move {
-                let stats = match job {
+                let job_result = match job {
                     WorkerJob::ReadImages => {
                         read_random_objects(&data_set, data_set.images(), worker, deadline).await
                     }
@@ -65,10 +65,16 @@ pub(super) async fn run_tenants(
                         read_random_objects(&data_set, data_set.shards(), worker, deadline).await
                     }
                     WorkerJob::SaveAndReadCheckpoints => {
-                        save_and_read_checkpoints(&checkpoint, tenant_index, worker, deadline).await
+                        save_and_read_checkpoints(
+                            &checkpoint_layout,
+                            tenant_index,
+                            worker,
+                            deadline,
+                        )
+                        .await
                     }
                 };
-                anyhow::Ok((tenant_index, job, stats?))
+                anyhow::Ok((tenant_index, job, job_result?))
             });
         }
     }
@@ -78,9 +84,9 @@ pub(super) async fn run_tenants(
             continue;
         };
         let totals = if job == WorkerJob::ReadImages {
-            &mut tenant.image_requests
+            &mut tenant.image_request_stats
         } else {
-            &mut tenant.other_requests
+            &mut tenant.other_request_stats
         };
         totals.merge(&stats)?;
     }
@@ -90,33 +96,38 @@ pub(super) async fn run_tenants(
 /// Reads randomly chosen `objects` until the deadline.
 async fn read_random_objects(
     data_set: &DataSet,
-    objects: impl Iterator<Item = Object>,
+    objects: impl Iterator<Item = DataSetObject>,
     mut worker: Worker,
     deadline: Instant,
 ) -> Result<RequestStats> {
-    let objects: Vec<Object> = objects.collect();
+    let objects: Vec<DataSetObject> = objects.collect();
     let mut stats = RequestStats::new()?;
     while Instant::now() < deadline
         && let Some(object) = objects.get(rand::random_range(0..objects.len()))
     {
         let mut cursor = ObjectCursor::new(data_set, *object);
-        while cursor.next(&mut worker, &mut stats).await?.is_some() && Instant::now() < deadline {}
+        while cursor
+            .read_next_range(&mut worker, &mut stats)
+            .await?
+            .is_some()
+            && Instant::now() < deadline
+        {}
     }
     Ok(stats)
 }
 
 async fn save_and_read_checkpoints(
-    checkpoint: &CheckpointLayout,
+    checkpoint_layout: &CheckpointLayout,
     tenant_index: u16,
     mut worker: Worker,
     deadline: Instant,
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
     while Instant::now() < deadline {
-        let saved_part_count = checkpoint
+        let saved_part_count = checkpoint_layout
             .save(tenant_index, Some(deadline), &mut worker, &mut stats)
             .await?;
-        checkpoint
+        checkpoint_layout
             .read_back(
                 tenant_index,
                 saved_part_count,

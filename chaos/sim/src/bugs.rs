@@ -232,10 +232,10 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
     };
     std::thread::scope(|scope| {
         let run_worker = &run_worker;
-        let workers: Vec<_> = (0..cpus.count())
+        let worker_threads: Vec<_> = (0..cpus.count())
             .map(|cpu_index| scope.spawn(move || run_worker(cpu_index)))
             .collect();
-        let join_results = workers.into_iter().map(|worker| {
+        let join_results = worker_threads.into_iter().map(|worker| {
             worker
                 .join()
                 .unwrap_or_else(|_| bail!("a worker thread panicked"))
@@ -274,16 +274,16 @@ fn find_failing_seed(
         if !outcome_without_bug.passed {
             bail!(
                 "with options {options}, seed {seed} violates an invariant even though no planted bug is enabled:\n{}",
-                outcome_without_bug.text
+                outcome_without_bug.report
             );
         }
         let is_expected_violation = |line: &&str| {
             expected_violations
                 .iter()
-                .any(|invariant| line.starts_with(invariant))
+                .any(|expected_violation| line.starts_with(expected_violation))
         };
         if let Some(violation) = outcome_with_bug
-            .text
+            .report
             .lines()
             .map(str::trim_start)
             .find(is_expected_violation)
@@ -304,7 +304,7 @@ fn run_seed(arguments: &Arguments, seed: u64, fail_on_corruption_log: bool) -> R
     let mut outcome = SeedProcess::start(arguments, seed, Some(trace_file.path()))?.wait()?;
     if String::from_utf8_lossy(&fs::read(trace_file.path())?).contains(CORRUPTION_LOG_MESSAGE) {
         outcome.passed = false;
-        outcome.text += &format!("\n{CORRUPTION_LOG_MESSAGE} (logged by a gateway)");
+        outcome.report += &format!("\n{CORRUPTION_LOG_MESSAGE} (logged by a gateway)");
     }
     Ok(outcome)
 }

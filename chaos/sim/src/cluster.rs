@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tenfour_chaos::cluster::ROOT_CREDENTIALS;
 use tenfour_chaos::load::expiry;
-use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private};
+use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private_toml};
 use tenfour_daemon::connect::connect_with_retry;
 use tenfour_daemon::files::write_private_text;
 use tenfour_daemon::process::{self, ProcessArguments};
@@ -56,12 +56,12 @@ pub struct ClusterSize {
 /// The cluster's machines, numbered from 1: metadata replicas first, then nodes, then gateways.
 pub struct Cluster {
     size: ClusterSize,
-    has_direct_reads: bool,
+    use_direct_reads: bool,
     /// The `[cluster]` section of every configuration file.
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
     stopped_machines: RefCell<BTreeSet<MachineId>>,
-    /// The stopped machines that `supervise` will restart. `mark_stopped` cancels a pending
+    /// The stopped machines that `restart_exited_servers` will restart. `mark_stopped` cancels a pending
     /// restart.
     pending_restarts: RefCell<BTreeSet<MachineId>>,
 }
@@ -71,7 +71,7 @@ impl Cluster {
     pub async fn start(
         size: ClusterSize,
         time_scale: TimeScale,
-        has_direct_reads: bool,
+        use_direct_reads: bool,
     ) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
@@ -79,7 +79,7 @@ impl Cluster {
             access_key: ROOT_CREDENTIALS.0.to_owned(),
             secret_key: ROOT_CREDENTIALS.1.to_owned(),
         };
-        write_private(Path::new("/common/credentials"), &credentials)?;
+        write_private_toml(Path::new("/common/credentials"), &credentials)?;
         write_private_text(Path::new("/common/master.key"), &"a5".repeat(32))?;
         let replica_addresses: Vec<String> = (1..=size.meta_replica_count)
             .map(|machine| format!("\"{}\"", socket_address(machine, SERVER_PORT)))
@@ -94,7 +94,7 @@ impl Cluster {
         write_private_text(Path::new(CLUSTER_SECTION_FILE), &cluster_section)?;
         let cluster = Self {
             size,
-            has_direct_reads,
+            use_direct_reads,
             cluster_section,
             stopped_machines: RefCell::default(),
             pending_restarts: RefCell::default(),
@@ -123,7 +123,7 @@ impl Cluster {
             .await?
         {
             Ok(_) | Err(ClusterRejection::PlacementGroupsExist) => {}
-            Err(error) => bail!("failed to create the placement groups: {error}"),
+            Err(rejection) => bail!("failed to create the placement groups: {rejection}"),
         }
         if size.has_spare_replica {
             cluster.add_spare_replica(&metadata).await?;
@@ -196,7 +196,7 @@ impl Cluster {
     }
 
     /// Returns the URL of each gateway's S3 endpoint.
-    pub fn endpoints(&self) -> Vec<String> {
+    pub fn s3_endpoints(&self) -> Vec<String> {
         self.machines_with_role(Role::Gateway)
             .map(|machine| format!("http://{}", socket_address(machine, SERVER_PORT)))
             .collect()
@@ -226,10 +226,10 @@ impl Cluster {
 
     /// Reads the shared `[cluster]` section.
     pub fn read_cluster_section() -> Result<ClusterSection> {
-        Ok(config::read::<CommonConfig>(Path::new(CLUSTER_SECTION_FILE))?.cluster)
+        Ok(config::read_toml_file::<CommonConfig>(Path::new(CLUSTER_SECTION_FILE))?.cluster)
     }
 
-    /// Marks a machine as deliberately stopped, so that `supervise` does not restart its server.
+    /// Marks a machine as deliberately stopped, so that `restart_exited_servers` does not restart its server.
     /// [`Cluster::start_server`] clears the mark.
     pub fn mark_stopped(&self, machine: MachineId) {
         self.stopped_machines.borrow_mut().insert(machine);
@@ -255,7 +255,7 @@ impl Cluster {
 
     /// Restarts servers that exit without having been killed, and records each exit in `exit_log`.
     /// Never returns.
-    pub async fn supervise(&self, exit_log: &RefCell<Vec<(MachineId, i32)>>) {
+    pub async fn restart_exited_servers(&self, exit_log: &RefCell<Vec<(MachineId, i32)>>) {
         loop {
             for (machine, exit_status) in kernel::take_exited_processes() {
                 exit_log.borrow_mut().push((machine, exit_status));
@@ -302,50 +302,50 @@ impl Cluster {
     /// Writes a machine's configuration file as an operator would, leaving other options at their
     /// defaults.
     fn write_config(&self, machine: MachineId) -> Result<()> {
-        let id = self.id_in_role(machine);
+        let id_in_role = self.id_in_role(machine);
         let (listen_address, dir) = (
             socket_address(machine, SERVER_PORT),
             self.machine_dir(machine),
         );
-        let peers = self
-            .machines_with_role(Role::Meta)
-            .filter(|peer| *peer <= self.size.meta_replica_count || *peer == machine);
-        let peer_lines = peers.map(|peer| {
+        let peer_machines = self.machines_with_role(Role::Meta).filter(|peer_machine| {
+            *peer_machine <= self.size.meta_replica_count || *peer_machine == machine
+        });
+        let peer_lines = peer_machines.map(|peer_machine| {
             format!(
                 "{} = \"{}\"\n",
-                self.id_in_role(peer),
-                socket_address(peer, SERVER_PORT)
+                self.id_in_role(peer_machine),
+                socket_address(peer_machine, SERVER_PORT)
             )
         });
         let role_section = match self.role(machine) {
             Role::Meta => format!(
-                "id = {id}\nlisten = \"{listen_address}\"\nfolder = \"{dir}/data\"\nbootstrap = \
+                "id = {id_in_role}\nlisten = \"{listen_address}\"\nfolder = \"{dir}/data\"\nbootstrap = \
                  {}\nnode_out_after_ms = 0\ncredentials_file = \
                  \"/common/credentials\"\n[peers]\n{}",
-                id == 1,
+                id_in_role == 1,
                 peer_lines.collect::<String>()
             ),
             Role::Node => format!(
-                "id = {id}\nlisten = [\"{listen_address}\"]\nfabric = \"tcp\"\nstaging = \
-                 \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id}\nfolder = \
+                "id = {id_in_role}\nlisten = [\"{listen_address}\"]\nfabric = \"tcp\"\nstaging = \
+                 \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id_in_role}\nfolder = \
                  \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
             // Only odd-numbered gateways encrypt new objects. This tests that gateways with and
             // without encryption can read each other's objects.
             Role::Gateway => format!(
-                "name = \"gateway-{id}\"\nlisten = \"{listen_address}\"\nfabric = \"tcp\"\npool = \
+                "name = \"gateway-{id_in_role}\"\nlisten = \"{listen_address}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \
                  \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
                  \"/common/master.key\"\nencrypt = {}\nrdma_listen = [\"tcp:{}\"]\n\
                  rdma_memory = \"32MiB\"\nrdma_token_memory = \"0B\"\n",
                 expiry::LIFECYCLE_DAY.as_secs(),
-                id % 2 == 1,
+                id_in_role % 2 == 1,
                 socket_address(machine, RDMA_PORT)
             ),
         };
         let client_endpoint = format!("[\"tcp:{}\"]", socket_address(machine, RDMA_PORT));
         let direct_read_options = match self.role(machine) {
-            Role::Node if self.has_direct_reads => {
+            Role::Node if self.use_direct_reads => {
                 format!("client_listen = {client_endpoint}\nclient_memory = \"16MiB\"\n")
             }
             _ => String::new(),

@@ -72,9 +72,9 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             }
         }
         SimFaultKind::Pause => {
-            faults::freeze(machine, true);
+            faults::set_frozen(machine, true);
             sleep(fault.duration).await;
-            faults::freeze(machine, false);
+            faults::set_frozen(machine, false);
         }
         SimFaultKind::Partition => {
             set_reachable(&cluster, machine, fault.random_parameter, false);
@@ -83,12 +83,12 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         SimFaultKind::NoMetadata => {
             let set_links_cut = |is_cut| {
-                for replica in cluster
+                for replica_machine in cluster
                     .machines_with_role(Role::Meta)
-                    .filter(|replica| *replica != machine)
+                    .filter(|replica_machine| *replica_machine != machine)
                 {
-                    faults::set_link_cut(machine, replica, is_cut);
-                    faults::set_link_cut(replica, machine, is_cut);
+                    faults::set_link_cut(machine, replica_machine, is_cut);
+                    faults::set_link_cut(replica_machine, machine, is_cut);
                 }
             };
             set_links_cut(true);
@@ -96,16 +96,10 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             set_links_cut(false);
         }
         SimFaultKind::Drain => {
-            let node_id = NodeId(cluster.id_in_role(machine) as u32);
-            send_cluster_command(&metadata, ClusterCommand::DrainNode { node: node_id }).await;
+            let node = NodeId(cluster.id_in_role(machine) as u32);
+            send_cluster_command(&metadata, ClusterCommand::DrainNode { node }).await;
             sleep(fault.duration).await;
-            send_cluster_command(
-                &metadata,
-                ClusterCommand::AdmitNodes {
-                    nodes: vec![node_id],
-                },
-            )
-            .await;
+            send_cluster_command(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
         }
         SimFaultKind::Split => split_group(&metadata, fault.random_parameter).await,
         SimFaultKind::Move => {
@@ -176,13 +170,13 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
 /// Corrupts a node's stored data, and returns a description of the damage.
 async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
     let disk_dir = Path::new(&cluster.machine_dir(fault.machine)).join("target");
-    let mut random = StdRng::seed_from_u64(fault.random_parameter);
+    let mut rng = StdRng::seed_from_u64(fault.random_parameter);
     if fault.kind == SimFaultKind::FlipBits {
-        return flip_bits(&disk_dir, &mut random);
+        return flip_bits(&disk_dir, &mut rng);
     }
     let snapshot = DiskSnapshot::take(&disk_dir)?;
     sleep(fault.duration).await;
-    snapshot.lose_writes(fault.kind == SimFaultKind::StrayWrite, &mut random)
+    snapshot.lose_writes(fault.kind == SimFaultKind::StrayWrite, &mut rng)
 }
 
 /// Sends a cluster command as an operator would, and retries until the metadata service responds. A
@@ -198,17 +192,20 @@ async fn send_cluster_command(metadata: &Metadata, command: ClusterCommand) {
 /// split may not complete until all other faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
     let group_ids = metadata.index_groups();
-    let Some(group_id) = group_ids
+    let Some(group) = group_ids
         .get(random_value as usize % group_ids.len().max(1))
         .copied()
     else {
         return;
     };
-    send_cluster_command(metadata, ClusterCommand::SplitGroup { group: group_id }).await;
+    send_cluster_command(metadata, ClusterCommand::SplitGroup { group }).await;
     let is_split_complete = |response| {
         matches!(
             response,
-            Ok(ClusterResponse::Splits(SplitStatus { current: None, .. }))
+            Ok(ClusterResponse::Splits(SplitStatus {
+                current_split: None,
+                ..
+            }))
         )
     };
     while !is_split_complete(metadata.cluster_query(ClusterQuery::Splits).await) {

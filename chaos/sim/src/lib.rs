@@ -113,7 +113,7 @@ impl Arguments {
         };
         self.faults
             .clone()
-            .map_or_else(default_spec, |faults| faults.1)
+            .map_or_else(default_spec, |text_and_spec| text_and_spec.1)
     }
 }
 
@@ -167,25 +167,28 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         SeedProcess::start(arguments, seed, trace_path)
     };
     // Check determinism first, by running the first seed twice.
-    let first_seed_runs = [
+    let first_seed_processes = [
         spawn_seed(first_seed, 0, arguments.trace.as_deref())?,
         spawn_seed(first_seed, 1, None)?,
     ];
-    let [first_run, second_run] = first_seed_runs.map(SeedProcess::wait);
-    let (first_run, second_run) = (first_run?, second_run?);
-    if first_run.digest != second_run.digest {
+    let [first_result, second_result] = first_seed_processes.map(SeedProcess::wait);
+    let (first_outcome, second_outcome) = (first_result?, second_result?);
+    if first_outcome.syscall_digest != second_outcome.syscall_digest {
         bail!(
             "two runs of seed {first_seed} gave different digests ({} and {}): the simulation is not \
              deterministic, so its results cannot be reproduced",
-            first_run.digest,
-            second_run.digest
+            first_outcome.syscall_digest,
+            second_outcome.syscall_digest
         );
     }
-    println!("two runs of the first seed match: {}", first_run.digest);
+    println!(
+        "two runs of the first seed match: {}",
+        first_outcome.syscall_digest
+    );
     let (mut failed_count, mut incomplete_count) = (0, 0);
     let mut report_outcome = |outcome: Result<SeedOutcome>| match outcome {
         Ok(outcome) => {
-            println!("{}", outcome.text);
+            println!("{}", outcome.report);
             failed_count += usize::from(!outcome.passed);
         }
         Err(error) => {
@@ -193,7 +196,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
             incomplete_count += 1;
         }
     };
-    report_outcome(Ok(first_run));
+    report_outcome(Ok(first_outcome));
     let (next_seed, end_seed) = (AtomicU64::new(first_seed + 1), first_seed + arguments.seeds);
     std::thread::scope(|scope| {
         let (outcome_sender, outcome_receiver) = mpsc::channel();

@@ -141,13 +141,13 @@ pub struct Fault {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = self.kind.to_possible_value();
-        let kind = kind.as_ref().map_or("", |kind| kind.get_name());
-        let (start_offset, duration) =
+        let possible_value = self.kind.to_possible_value();
+        let kind_name = possible_value.as_ref().map_or("", |kind| kind.get_name());
+        let (start_seconds, duration_seconds) =
             (self.start_offset.as_secs_f64(), self.duration.as_secs_f64());
         write!(
             f,
-            "{kind} of machine {} at {start_offset:.3} s for {duration:.3} s",
+            "{kind_name} of machine {} at {start_seconds:.3} s for {duration_seconds:.3} s",
             self.machine
         )
     }
@@ -199,13 +199,15 @@ impl FromStr for FaultSpec {
 
 fn parse_kind(name: &str) -> Result<SimFaultKind, String> {
     SimFaultKind::from_str(name, false).map_err(|_| {
-        let known_kinds = SimFaultKind::value_variants()
+        let possible_values = SimFaultKind::value_variants()
             .iter()
             .filter_map(ValueEnum::to_possible_value);
-        let known_kinds: Vec<String> = known_kinds.map(|kind| kind.get_name().to_owned()).collect();
+        let known_kind_names: Vec<String> = possible_values
+            .map(|kind| kind.get_name().to_owned())
+            .collect();
         format!(
             "unknown fault kind {name:?}: expected {}, or none",
-            known_kinds.join(", ")
+            known_kind_names.join(", ")
         )
     })
 }
@@ -214,10 +216,10 @@ fn parse_fault(kind: SimFaultKind, machine_and_times: &str) -> Option<Fault> {
     let (machine_text, times) = machine_and_times.split_once(':')?;
     let (start_text, duration_text) = times.split_once('+')?;
     let parse_millis = |text: &str| text.parse().ok().map(Duration::from_millis);
-    let (start_text, duration_text) = (parse_millis(start_text)?, parse_millis(duration_text)?);
+    let (start_offset, duration) = (parse_millis(start_text)?, parse_millis(duration_text)?);
     Some(Fault {
-        start_offset: start_text,
-        duration: duration_text,
+        start_offset,
+        duration,
         machine: machine_text.parse().ok()?,
         kind,
         random_parameter: EXPLICIT_FAULT_PARAMETER,
@@ -247,20 +249,20 @@ fn random_faults(
     kinds: &[SimFaultKind],
     cluster: &Cluster,
 ) -> Vec<Fault> {
-    let mut random = Random::new(seed ^ 0x666c_7475);
+    let mut rng = Random::new(seed ^ 0x666c_7475);
     let mut faults: Vec<Fault> = Vec::new();
     let mut start_offset = WARM_UP_DURATION;
     let random_millis =
-        |random: &mut Random, min_ms, end_ms| Duration::from_millis(random.between(min_ms, end_ms));
-    while let Some(kind) = pick_random(&mut random, kinds) {
-        start_offset += random_millis(&mut random, 20, 700);
+        |rng: &mut Random, min_ms, end_ms| Duration::from_millis(rng.between(min_ms, end_ms));
+    while let Some(kind) = pick_random(&mut rng, kinds) {
+        start_offset += random_millis(&mut rng, 20, 700);
         if start_offset >= load_duration {
             break;
         }
         let machines: Vec<MachineId> = cluster.machines().collect();
         // Pick the role first, so that each role is chosen equally often even though storage nodes
         // outnumber the other machines.
-        let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
+        let role = [Role::Meta, Role::Node, Role::Gateway][rng.below(3) as usize];
         let role = if kind.applies_only_to_nodes() {
             Role::Node
         } else {
@@ -271,24 +273,24 @@ fn random_faults(
         } else {
             role
         };
-        let candidates: Vec<MachineId> = machines
+        let candidate_machines: Vec<MachineId> = machines
             .iter()
             .copied()
             .filter(|candidate| cluster.role(*candidate) == role)
             .collect();
-        let Some(machine) = pick_random(&mut random, &candidates) else {
+        let Some(machine) = pick_random(&mut rng, &candidate_machines) else {
             continue;
         };
         let duration =
-            random_millis(&mut random, 20, 1_500).min(load_duration.saturating_sub(start_offset));
+            random_millis(&mut rng, 20, 1_500).min(load_duration.saturating_sub(start_offset));
         let fault = Fault {
             start_offset,
             duration,
             machine,
             kind,
-            random_parameter: random.next_u64(),
+            random_parameter: rng.next_u64(),
         };
-        if is_within_budget(&faults, &fault, role, candidates.len(), cluster) {
+        if is_within_budget(&faults, &fault, role, candidate_machines.len(), cluster) {
             faults.push(fault);
         }
     }
@@ -365,6 +367,6 @@ fn is_within_budget(
         && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
 }
 
-fn pick_random<T: Copy>(random: &mut Random, choices: &[T]) -> Option<T> {
-    (!choices.is_empty()).then(|| choices[random.below(choices.len() as u64) as usize])
+fn pick_random<T: Copy>(rng: &mut Random, choices: &[T]) -> Option<T> {
+    (!choices.is_empty()).then(|| choices[rng.below(choices.len() as u64) as usize])
 }

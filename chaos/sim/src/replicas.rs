@@ -36,9 +36,9 @@ pub async fn roll_back_replica(
 ) -> Result<()> {
     let data_dir = data_directory(cluster, machine);
     let snapshot_dir = data_dir.with_extension("snapshot");
-    faults::freeze(machine, true);
+    faults::set_frozen(machine, true);
     let copy_result = copy_durably(&data_dir, &snapshot_dir);
-    faults::freeze(machine, false);
+    faults::set_frozen(machine, false);
     copy_result.context("failed to snapshot the replica's data directory")?;
     sleep(snapshot_age).await;
     cluster.mark_stopped(machine);
@@ -62,17 +62,18 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
         }
         return File::open(destination_path)?.sync_all();
     }
-    let (source, destination) = (File::open(source_path)?, File::create(destination_path)?);
-    destination.set_len(file_metadata.len())?;
+    let (source_file, destination_file) =
+        (File::open(source_path)?, File::create(destination_path)?);
+    destination_file.set_len(file_metadata.len())?;
     let zeros = vec![0; 64 << 10];
     let (mut buffer, mut offset) = (zeros.clone(), 0);
-    while let bytes_read @ 1.. = source.read_at(&mut buffer, offset)? {
+    while let bytes_read @ 1.. = source_file.read_at(&mut buffer, offset)? {
         if buffer[..bytes_read] != zeros[..bytes_read] {
-            destination.write_all_at(&buffer[..bytes_read], offset)?;
+            destination_file.write_all_at(&buffer[..bytes_read], offset)?;
         }
         offset += bytes_read as u64;
     }
-    destination.sync_all()
+    destination_file.sync_all()
 }
 
 /// Makes a replica's Raft core tasks panic, by creating `RAFT_PANIC_FILE` in its data directory.
@@ -87,7 +88,7 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: MachineId) -> Result<(
 /// waits for the move to finish. Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u64) -> Result<()> {
     let (group_ids, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
-    let group_id = *group_ids
+    let group = *group_ids
         .get(random_value as usize % group_ids.len().max(1))
         .context("there is no metadata group to move")?;
     let mut was_move_requested = false;
@@ -96,25 +97,25 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
             if was_move_requested && locations.current_move.is_none() {
                 return Ok(());
             }
-            if !was_move_requested && let Some(location) = locations.groups.get(&group_id) {
+            if !was_move_requested && let Some(location) = locations.groups.get(&group) {
                 let replica_ids = cluster
                     .machines_with_role(Role::Meta)
                     .map(|machine| cluster.id_in_role(machine) as u64);
                 let (voter_ids, other_replica_ids): (Vec<u64>, Vec<u64>) =
-                    replica_ids.partition(|id| location.replicas.contains(id));
+                    replica_ids.partition(|replica_id| location.voter_ids.contains(replica_id));
                 let source_replica_id = voter_ids[(random_value >> 8) as usize % voter_ids.len()];
                 let destination_replica_id = *other_replica_ids
                     .first()
                     .context("cannot move the metadata group: every replica already hosts it")?;
                 let move_result = metadata
                     .cluster_command(ClusterCommand::MoveGroup {
-                        group: group_id,
-                        from: source_replica_id,
+                        group,
+                        source_replica: source_replica_id,
                         destination_replica: destination_replica_id,
                     })
                     .await;
                 kernel::trace_message(&format!(
-                    "move of {group_id} from replica {source_replica_id} to {destination_replica_id}: {move_result:?}"
+                    "move of {group} from replica {source_replica_id} to {destination_replica_id}: {move_result:?}"
                 ));
                 if matches!(move_result, Ok(Err(_))) {
                     return Ok(());
@@ -125,7 +126,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
         sleep(POLL_INTERVAL).await;
     }
     anyhow::bail!(
-        "the move of metadata group {group_id} timed out after {} s",
+        "the move of metadata group {group} timed out after {} s",
         MOVE_TIMEOUT.as_secs()
     )
 }

@@ -14,8 +14,12 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use tenfour_chaos::checks::availability::{RECOVERY_TIMEOUT, read_all, write_all};
-use tenfour_chaos::checks::convergence::{REPAIR_TIMEOUT, converge, convergence_violation};
+use tenfour_chaos::checks::availability::{
+    RECOVERY_TIMEOUT, verify_all_data_readable, verify_endpoints_accept_writes,
+};
+use tenfour_chaos::checks::convergence::{
+    REPAIR_TIMEOUT, unreachable_cluster_violation, wait_for_convergence_via,
+};
 use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::handles;
 use tenfour_chaos::checks::replicas::ElectionMonitor;
@@ -43,7 +47,7 @@ static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 pub struct RunOptions {
     /// Duration of the client load, in simulated time.
     pub load_duration: Duration,
-    pub size: ClusterSize,
+    pub cluster_size: ClusterSize,
     pub clients_per_gateway: usize,
     pub max_object_bytes: u64,
     /// Whether clients also use a versioned bucket.
@@ -83,41 +87,50 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
 }
 
 async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
-    let (cluster, metadata) =
-        Cluster::start(options.size, options.time_scale, options.use_direct_reads).await?;
+    let (cluster, metadata) = Cluster::start(
+        options.cluster_size,
+        options.time_scale,
+        options.use_direct_reads,
+    )
+    .await?;
     let cluster = Rc::new(cluster);
     let server_exits = Rc::new(RefCell::new(Vec::new()));
     let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&server_exits));
-    tokio::task::spawn_local(async move { supervised_cluster.supervise(&supervisor_exits).await });
+    tokio::task::spawn_local(async move {
+        supervised_cluster
+            .restart_exited_servers(&supervisor_exits)
+            .await;
+    });
     let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
     let mut batch_endpoints = endpoints.clone();
     if options.use_versioned_bucket {
-        for (endpoint, address) in batch_endpoints.iter_mut().zip(cluster.rdma_endpoints()) {
+        for (endpoint, rdma_address) in batch_endpoints.iter_mut().zip(cluster.rdma_endpoints()) {
             let (name, version_registry) =
                 (endpoint.name.clone(), endpoint.version_registry.clone());
-            *endpoint = Endpoint::open(name, &address, version_registry).await?;
+            *endpoint = Endpoint::open(name, &rdma_address, version_registry).await?;
         }
     }
     let mut direct_reader = None;
     if options.use_direct_reads {
         // Use the second gateway. The first one encrypts objects, and clients cannot read encrypted
         // objects directly from the nodes.
-        let endpoint = cluster.rdma_endpoints().into_iter().nth(1);
-        let endpoint = endpoint.context("--direct-reads needs at least two gateways")?;
-        direct_reader = Some(DirectReader::prepare(&endpoint, seed).await?);
+        let rdma_address = cluster.rdma_endpoints().into_iter().nth(1);
+        let rdma_address = rdma_address.context("--direct-reads needs at least two gateways")?;
+        direct_reader = Some(DirectReader::connect_and_store_objects(&rdma_address, seed).await?);
     }
     kernel::trace_message("the cluster is up; starting the load");
-    let (journal, load_start) = (HistoryRecorder::default(), Instant::now());
+    let (history_recorder, load_start) = (HistoryRecorder::default(), Instant::now());
     let mut client_tasks = JoinSet::new();
     let client_endpoints = endpoints
         .iter()
         .zip(&batch_endpoints)
-        .flat_map(|pair| std::iter::repeat_n(pair, options.clients_per_gateway));
+        .flat_map(|endpoint_pair| std::iter::repeat_n(endpoint_pair, options.clients_per_gateway));
     for (client_id, (endpoint, batch_endpoint)) in (0..).zip(client_endpoints) {
-        let worker = WorkloadClient::new(client_id, endpoint.clone(), journal.clone(), seed)
-            .with_batch_endpoint(batch_endpoint.clone())
-            .with_max_object_bytes(options.max_object_bytes);
-        client_tasks.spawn_local(worker.run(load_start + options.load_duration));
+        let client =
+            WorkloadClient::new(client_id, endpoint.clone(), history_recorder.clone(), seed)
+                .with_batch_endpoint(batch_endpoint.clone())
+                .with_max_object_bytes(options.max_object_bytes);
+        client_tasks.spawn_local(client.run(load_start + options.load_duration));
     }
     let load_end = load_start + options.load_duration;
     let direct_read_task =
@@ -128,43 +141,43 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let mut lifecycle_day_task = JoinSet::new();
     if is_expiry_enabled {
         let s3_address = cluster
-            .endpoints()
+            .s3_endpoints()
             .into_iter()
             .next()
             .context("the simulated cluster has no gateway")?;
         expiry::put_lifecycle_rule(&s3_address).await?;
         lifecycle_day_task.spawn_local(expiry::advance_days(metadata.clone()));
     }
-    let (mut permission_tasks, mut handle_tasks) = (JoinSet::new(), JoinSet::new());
+    let (mut permission_tasks, mut object_handle_tasks) = (JoinSet::new(), JoinSet::new());
     if options.use_versioned_bucket {
-        let s3_addresses = || cluster.endpoints();
+        let s3_addresses = || cluster.s3_endpoints();
         let s3_and_rdma_addresses = s3_addresses().into_iter().zip(cluster.rdma_endpoints());
-        handle_tasks.spawn_local(handles::run_handle_workload(
+        object_handle_tasks.spawn_local(handles::run_handle_workload(
             metadata.clone(),
             s3_and_rdma_addresses.collect(),
-            journal.clone(),
+            history_recorder.clone(),
             seed,
             load_end,
         ));
-        permission_tasks.spawn_local(permissions::run(
+        permission_tasks.spawn_local(permissions::run_permission_workload(
             metadata.clone(),
             s3_addresses(),
-            journal.clone(),
+            history_recorder.clone(),
             seed,
             load_end,
         ));
-        permission_tasks.spawn_local(sharing::run(
+        permission_tasks.spawn_local(sharing::run_bucket_policy_workload(
             metadata.clone(),
             s3_addresses(),
-            journal.clone(),
+            history_recorder.clone(),
             seed,
             load_end,
         ));
     }
     let election_monitor_future = ElectionMonitor::poll_replicas(
         metadata.clone(),
-        options.size.meta_replica_count,
-        journal.clone(),
+        options.cluster_size.meta_replica_count,
+        history_recorder.clone(),
         load_end,
     );
     let election_task = tokio::task::spawn_local(election_monitor_future);
@@ -174,23 +187,27 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // Wait for the permission changes in flight. Otherwise, gateways could already enforce a change
     // that is not in the history yet.
     permission_tasks.join_all().await;
-    let handle_reports = handle_tasks.join_all().await;
+    let object_handle_reports = object_handle_tasks.join_all().await;
     kernel::trace_message("all faults have ended; reading everything back");
     // An object's age depends on the clock of the gateway that stored it, so expiry times can be
     // predicted only if no clock was skewed.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != SimFaultKind::Clock);
     let check_history = || {
-        let mut history = journal.records();
+        let mut history = history_recorder.records();
         history.extend(expiry::possible_expirations(&history, are_clocks_correct));
         checks::check(&history)
     };
     // Do the final writes before the final reads, so that the overwritten data is garbage-collected
     // while the reads are running.
-    let mut violations = write_all(&endpoints, &journal, seed).await;
-    violations.extend(read_all(&endpoints, &journal, seed).await.1);
+    let mut violations = verify_endpoints_accept_writes(&endpoints, &history_recorder, seed).await;
+    violations.extend(
+        verify_all_data_readable(&endpoints, &history_recorder, seed)
+            .await
+            .1,
+    );
     violations.extend(check_history());
     violations.extend(election_task.await?.violations);
-    for report in handle_reports {
+    for report in object_handle_reports {
         violations.extend(report.into_violations(!faults.is_empty()));
     }
     if let Some(direct_read_task) = direct_read_task {
@@ -211,27 +228,32 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         // garbage-collected by mistake, their rows in the stripe table are gone too. The stripe
         // checks then find nothing wrong, so only reading the object detects the loss.
         let read_back = async || {
-            read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed)
-                .await
-                .1
+            verify_all_data_readable(
+                endpoints.get(..1).unwrap_or_default(),
+                &history_recorder,
+                seed,
+            )
+            .await
+            .1
         };
         let final_check_result = verify_after_convergence(
             &cluster,
-            options.size.meta_replica_count,
+            options.cluster_size.meta_replica_count,
             may_have_lost_data,
             read_back,
         )
         .await;
-        violations
-            .extend(final_check_result.unwrap_or_else(|error| vec![convergence_violation(&error)]));
+        violations.extend(
+            final_check_result.unwrap_or_else(|error| vec![unreachable_cluster_violation(&error)]),
+        );
         violations.extend(check_history());
     }
-    let history = journal.records();
+    let history = history_recorder.records();
     let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
     let mut server_exits = std::mem::take(&mut *server_exits.borrow_mut());
     // An injected Raft panic is expected, and so is the one replica exit that it causes. Do not
     // report either of them.
-    panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
+    panics.retain(|panic_message| !panic_message.ends_with(RAFT_PANIC_FILE));
     for fault in faults
         .iter()
         .filter(|fault| fault.kind == SimFaultKind::RaftPanic)
@@ -243,9 +265,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             server_exits.remove(index);
         }
     }
-    let exit_messages = server_exits.into_iter().map(|(machine, status)| {
+    let exit_messages = server_exits.into_iter().map(|(machine, exit_status)| {
         format!(
-            "{:?} {machine} ended with status {status}",
+            "{:?} {machine} ended with status {exit_status}",
             cluster.role(machine)
         )
     });
@@ -279,7 +301,8 @@ async fn verify_after_convergence(
     let gateway = start_internal_gateway(&Cluster::read_cluster_section()?, "tcp".parse()?).await?;
     let mut may_retry_with_rebuilt_indexes = may_have_lost_data;
     loop {
-        let convergence = converge(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
+        let convergence =
+            wait_for_convergence_via(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
         let mut violations = convergence.violations();
         violations.extend(read_back().await);
         kernel::trace_message("the cluster is quiescent; checking its disks");
@@ -287,12 +310,14 @@ async fn verify_after_convergence(
         let Ok(stripe_table) = convergence.stripe_table else {
             return Ok(violations);
         };
-        let (report, disk_violations) = disks::check(Path::new("/"), &stripe_table, true);
+        let (disk_report, disk_violations) = disks::check(Path::new("/"), &stripe_table, true);
         violations.extend(disk_violations);
-        if !may_retry_with_rebuilt_indexes || !is_only_garbage(&violations) {
+        if !may_retry_with_rebuilt_indexes || !are_all_uncollected_garbage(&violations) {
             return Ok(violations);
         }
-        kernel::trace_message(&format!("{report}: rebuilding the nodes' shard indexes"));
+        kernel::trace_message(&format!(
+            "{disk_report}: rebuilding the nodes' shard indexes"
+        ));
         may_retry_with_rebuilt_indexes = false;
         cluster.delete_node_indexes()?;
         cluster
@@ -303,7 +328,7 @@ async fn verify_after_convergence(
 
 /// Returns whether there are violations and all of them are uncollected garbage (invariant I6). The
 /// checks are repeated only in that case, because repeating them could hide any other violation.
-fn is_only_garbage(violations: &[Violation]) -> bool {
+fn are_all_uncollected_garbage(violations: &[Violation]) -> bool {
     !violations.is_empty()
         && violations
             .iter()
@@ -316,9 +341,9 @@ async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result
     let (access_key, secret_key) = tenfour_chaos::cluster::ROOT_CREDENTIALS;
     let (version_registry, mut endpoints) = (VersionRegistry::default(), Vec::new());
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for (gateway_number, address) in (1..).zip(cluster.endpoints()) {
+    for (gateway_number, s3_address) in (1..).zip(cluster.s3_endpoints()) {
         loop {
-            let client = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
+            let client = S3::new(&s3_address, "us-east-1", BUCKET, access_key, secret_key)?;
             match client.create_bucket().await {
                 Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
                 result => {
@@ -330,7 +355,7 @@ async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result
         }
         let endpoint = Endpoint::open(
             format!("gateway-{gateway_number}"),
-            &address,
+            &s3_address,
             version_registry.clone(),
         )
         .await?;
@@ -339,9 +364,9 @@ async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result
             continue;
         }
         if gateway_number == 1 {
-            VersionedBucketClient::create(&address).await?;
+            VersionedBucketClient::create(&s3_address).await?;
         }
-        endpoints.push(endpoint.with_versioned_bucket(&address));
+        endpoints.push(endpoint.with_versioned_bucket(&s3_address));
     }
     Ok(endpoints)
 }
@@ -352,17 +377,17 @@ mod tests {
 
     #[test]
     fn checks_are_repeated_only_if_all_violations_are_garbage() {
-        let is_retried = |invariant_ids: &[&'static str]| {
+        let are_checks_repeated = |invariant_ids: &[&'static str]| {
             let to_violation =
                 |invariant_id: &&'static str| Violation::new(invariant_id, String::new());
-            is_only_garbage(&invariant_ids.iter().map(to_violation).collect::<Vec<_>>())
+            are_all_uncollected_garbage(&invariant_ids.iter().map(to_violation).collect::<Vec<_>>())
         };
-        assert!(is_retried(&["I6"]) && is_retried(&["I6", "I6"]));
+        assert!(are_checks_repeated(&["I6"]) && are_checks_repeated(&["I6", "I6"]));
         assert!(
-            !is_retried(&[])
-                && !is_retried(&["I5"])
-                && !is_retried(&["I5", "I6"])
-                && !is_retried(&["I6", "I7"])
+            !are_checks_repeated(&[])
+                && !are_checks_repeated(&["I5"])
+                && !are_checks_repeated(&["I5", "I6"])
+                && !are_checks_repeated(&["I6", "I7"])
         );
     }
 }

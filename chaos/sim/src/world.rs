@@ -34,10 +34,10 @@ pub struct SeedProcess {
 /// The result of running one seed.
 pub struct SeedOutcome {
     /// Human-readable report: one line, plus details of any violations.
-    pub text: String,
+    pub report: String,
     /// The number of simulated system calls and their digest, as printed by the child. Two runs of
     /// one seed must print the same value.
-    pub digest: String,
+    pub syscall_digest: String,
     /// Whether all invariants held.
     pub passed: bool,
 }
@@ -121,8 +121,8 @@ impl SeedProcess {
             .collect::<Vec<_>>()
             .join("\n");
         Ok(SeedOutcome {
-            text: report,
-            digest: digest.to_owned(),
+            report,
+            syscall_digest: digest.to_owned(),
             passed: exit_code == 0,
         })
     }
@@ -133,7 +133,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let seed = arguments.seed.context("--world requires --seed")?;
     let options = RunOptions {
         load_duration: Duration::from_secs_f64(arguments.load_s),
-        size: ClusterSize {
+        cluster_size: ClusterSize {
             meta_replica_count: arguments.metas.into(),
             has_spare_replica: arguments.fault_spec().includes(SimFaultKind::Move),
             node_count: arguments.nodes.into(),
@@ -159,9 +159,9 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
-    let (simulated_duration, step_count, digest) = kernel::finish();
+    let (simulated_duration, syscall_count, digest) = kernel::finish();
     let result = result?;
-    println!("{DIGEST_PREFIX}{step_count} system calls, {digest:016x}");
+    println!("{DIGEST_PREFIX}{syscall_count} system calls, {digest:016x}");
     print!(
         "{}",
         format_summary(seed, &result, simulated_duration, arguments)
@@ -177,13 +177,13 @@ fn format_summary(
     simulated_duration: Duration,
     arguments: &Arguments,
 ) -> String {
-    let unknown_count = result
+    let unknown_outcome_count = result
         .history
         .iter()
         .filter(|record| matches!(record.outcome, OperationOutcome::Unknown(_)))
         .count();
     let mut summary = format!(
-        "seed {seed}: {} operations, {unknown_count} with unknown outcome, {} faults, {:.1} s, {}\n",
+        "seed {seed}: {} operations, {unknown_outcome_count} with unknown outcome, {} faults, {:.1} s, {}\n",
         result.history.len(),
         result.faults.len(),
         simulated_duration.as_secs_f64(),
@@ -211,8 +211,8 @@ fn format_summary(
         records_by_key.entry(&record.key).or_default().push(record);
     }
     for (key, records) in records_by_key {
-        let is_about_key = |summary: &str| {
-            summary
+        let is_about_key = |violation_text: &str| {
+            violation_text
                 .strip_prefix(key)
                 .is_some_and(|rest| rest.starts_with(':'))
         };

@@ -8,9 +8,9 @@ fn run_sim(arguments: &[&str]) -> (bool, String) {
         .args(arguments)
         .output()
         .expect("failed to run tenfour-sim");
-    let text = String::from_utf8_lossy(&output.stdout).into_owned()
+    let output_text = String::from_utf8_lossy(&output.stdout).into_owned()
         + &String::from_utf8_lossy(&output.stderr);
-    (output.status.success(), text)
+    (output.status.success(), output_text)
 }
 
 /// Runs a seed twice, and compares the traces byte for byte.
@@ -19,7 +19,7 @@ fn same_seed_gives_identical_trace() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let trace_paths = ["one", "other"].map(|name| dir.path().join(name));
     for path in &trace_paths {
-        let (succeeded, text) = run_sim(&[
+        let (succeeded, output_text) = run_sim(&[
             "--seed",
             "7",
             "--load-s",
@@ -27,7 +27,7 @@ fn same_seed_gives_identical_trace() {
             "--trace",
             path.to_str().expect("the path should be UTF-8"),
         ]);
-        assert!(succeeded, "{text}");
+        assert!(succeeded, "{output_text}");
     }
     let [first_trace, second_trace] =
         trace_paths.map(|path| std::fs::read(path).expect("failed to read the trace"));
@@ -46,17 +46,17 @@ fn same_seed_gives_identical_trace() {
 /// write must first be durable on all 14 storage nodes and on a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
-    let (succeeded, text) = run_sim(&[
+    let (succeeded, output_text) = run_sim(&[
         "--seed", "1", "--seeds", "4", "--load-s", "1", "--faults", "blackout",
     ]);
-    assert!(succeeded, "{text}");
+    assert!(succeeded, "{output_text}");
 }
 
 #[test]
 fn invalid_options_are_reported() {
-    let (succeeded, text) = run_sim(&["--faults", "rain"]);
+    let (succeeded, output_text) = run_sim(&["--faults", "rain"]);
     assert!(
-        !succeeded && text.contains("rain") && text.contains("power-cut"),
-        "{text}"
+        !succeeded && output_text.contains("rain") && output_text.contains("power-cut"),
+        "{output_text}"
     );
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum time for which `read_all` and `write_all` retry each request, even after the deadline of
+/// Minimum time for which `verify_all_data_readable` and `verify_endpoints_accept_writes` retry each request, even after the deadline of
 /// the whole pass.
 const REQUEST_RETRY_TIME_MIN: Duration = Duration::from_secs(10);
 /// Time after a fault during which the affected process may still fail requests. This allows for
@@ -63,7 +63,7 @@ pub fn check_availability(history: &[Record], faults: &[InjectedFault]) -> Optio
         "{} requests to healthy gateways failed; the first was {} {} via endpoint {}, with \
          outcome {:?}",
         failures.len(),
-        first_failure.action.kind(),
+        first_failure.action.kind_name(),
         first_failure.key,
         first_failure.endpoint,
         first_failure.outcome
@@ -110,18 +110,18 @@ fn overlaps_fault_or_recovery<'a>(
 
 /// Reads and lists every key and version through every endpoint. Returns the number of successful
 /// reads, and a violation for each read that still failed at its deadline.
-pub async fn read_all(
+pub async fn verify_all_data_readable(
     endpoints: &[Endpoint],
-    journal: &HistoryRecorder,
+    history_recorder: &HistoryRecorder,
     seed: u64,
 ) -> (usize, Vec<Violation>) {
-    let (mut verified_count, mut violations) = (0, Vec::new());
+    let (mut successful_read_count, mut violations) = (0, Vec::new());
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (endpoint_index, endpoint) in (0..).zip(endpoints) {
         let mut reader = WorkloadClient::new(
             FIRST_READER_ID + endpoint_index,
             endpoint.clone(),
-            journal.clone(),
+            history_recorder.clone(),
             seed,
         );
         let gets = keys().into_iter().map(|key| (key, Action::Get));
@@ -137,14 +137,14 @@ pub async fn read_all(
             let deadline = pass_deadline.max(Instant::now() + REQUEST_RETRY_TIME_MIN);
             match retry_until_deadline(&mut reader, &key, |_| action.clone(), deadline).await {
                 Ok(outcome) => {
-                    verified_count += 1;
+                    successful_read_count += 1;
                     pending_reads.extend(reads_of_listed_versions(outcome));
                 }
                 Err(violation) => violations.push(violation),
             }
         }
     }
-    (verified_count, violations)
+    (successful_read_count, violations)
 }
 
 /// If `outcome` is a version listing, returns a read action for each listed version.
@@ -162,9 +162,9 @@ fn reads_of_listed_versions(outcome: Outcome) -> Vec<(String, Action)> {
 
 /// Stores an object through every endpoint, since a cluster that can only serve reads has not fully
 /// recovered. Returns a violation for each write that did not succeed in time.
-pub async fn write_all(
+pub async fn verify_endpoints_accept_writes(
     endpoints: &[Endpoint],
-    journal: &HistoryRecorder,
+    history_recorder: &HistoryRecorder,
     seed: u64,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -173,7 +173,7 @@ pub async fn write_all(
         let mut writer = WorkloadClient::new(
             FIRST_WRITER_ID + endpoint_index,
             endpoint.clone(),
-            journal.clone(),
+            history_recorder.clone(),
             seed,
         );
         let make_put = |writer: &mut WorkloadClient| writer.small_put_action(Condition::None);
@@ -193,22 +193,22 @@ pub async fn write_all(
 
 /// Retries an action until it succeeds or the deadline passes.
 async fn retry_until_deadline(
-    worker: &mut WorkloadClient,
+    client: &mut WorkloadClient,
     key: &str,
     mut make_action: impl FnMut(&mut WorkloadClient) -> Action,
     deadline: Instant,
 ) -> Result<Outcome, Violation> {
     loop {
-        let action = make_action(worker);
-        match worker.perform_and_record(key, action.clone()).await {
+        let action = make_action(client);
+        match client.perform_and_record(key, action.clone()).await {
             Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < deadline => {
                 sleep(RETRY_DELAY).await;
             }
             Outcome::Failed(reason) | Outcome::Unknown(reason) => {
                 let text = format!(
                     "{} {key} via endpoint {}: {reason}",
-                    action.kind(),
-                    worker.endpoint.name
+                    action.kind_name(),
+                    client.endpoint.name
                 );
                 return Err(Violation::new("I7", text));
             }
@@ -224,25 +224,25 @@ mod tests {
 
     #[test]
     fn failure_is_tolerated_only_during_gateway_fault_or_outage() {
-        let failed_record = |endpoint: &str, start_us| Record {
+        let failed_record = |endpoint_name: &str, start_us| Record {
             client: 1,
-            endpoint: endpoint.to_owned(),
+            endpoint: endpoint_name.to_owned(),
             key: "k".to_owned(),
             action: Action::Get,
             start_us,
             end_us: start_us + 10,
             outcome: Outcome::Failed("injected failure".to_owned()),
         };
-        let injected_fault = |kind: FaultKind, victim: &str| InjectedFault {
+        let injected_fault = |kind: FaultKind, victim_name: &str| InjectedFault {
             kind,
-            victim: victim.to_owned(),
+            victim: victim_name.to_owned(),
             at: 1_000_000,
             until: 1_000_000,
             note: String::new(),
             was_injected: true,
         };
-        let is_violation = |endpoint, start_us, fault| {
-            check_availability(&[failed_record(endpoint, start_us)], &[fault]).is_some()
+        let is_violation = |endpoint_name, start_us, fault| {
+            check_availability(&[failed_record(endpoint_name, start_us)], &[fault]).is_some()
         };
         assert!(!is_violation(
             "gateway-1 http",
@@ -295,7 +295,9 @@ mod tests {
             .unwrap_err();
         assert!(
             violation.invariant == "I7"
-                && violation.text.starts_with("PUT hot/0 via endpoint gateway-1: "),
+                && violation
+                    .text
+                    .starts_with("PUT hot/0 via endpoint gateway-1: "),
             "{violation:?}"
         );
     }

@@ -54,7 +54,7 @@ impl StripeTable {
 }
 
 /// The result of waiting for a cluster to finish repair and garbage collection.
-pub struct Convergence {
+pub struct ConvergenceReport {
     /// The final stripe table, or the error that prevented reading it.
     pub stripe_table: Result<StripeTable>,
     /// How long it took until every stripe was intact. If the wait timed out, the error describes
@@ -66,7 +66,7 @@ pub struct Convergence {
     pub replica_mismatches: Vec<Violation>,
 }
 
-impl Convergence {
+impl ConvergenceReport {
     pub fn violations(&self) -> Vec<Violation> {
         let repair_error = self.repair_result.as_ref().err();
         let repair_violation = repair_error.map(|error| {
@@ -91,7 +91,7 @@ impl Convergence {
 }
 
 /// Returns the violation for a cluster that could not be queried at all.
-pub fn convergence_violation(error: &anyhow::Error) -> Violation {
+pub fn unreachable_cluster_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
@@ -192,15 +192,16 @@ async fn fetch_gc_pass_counts(metadata: &Metadata) -> Result<BTreeMap<NodeId, u6
     }
 }
 
-/// Starts an internal gateway for a cluster of real processes, and runs [`converge`] through it.
+/// Starts an internal gateway for a cluster of real processes, and runs [`wait_for_convergence_via`] through it.
 pub async fn wait_for_convergence(
     cluster: &Cluster,
     timeout: Duration,
     wait_for_gc: bool,
-) -> Result<Convergence> {
+) -> Result<ConvergenceReport> {
     let gateway =
         start_internal_gateway(&read_local_cluster_section(&cluster.dir)?, Fabric::Auto).await?;
-    let convergence = converge(&gateway, META_REPLICA_COUNT as usize, timeout, wait_for_gc).await;
+    let convergence =
+        wait_for_convergence_via(&gateway, META_REPLICA_COUNT as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
     Ok(convergence)
 }
@@ -245,12 +246,12 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
 /// `replica_count` metadata replicas.
 ///
 /// `gateway` is used only for these checks, and serves no clients.
-pub async fn converge(
+pub async fn wait_for_convergence_via(
     gateway: &Gateway,
     replica_count: usize,
     timeout: Duration,
     wait_for_gc: bool,
-) -> Convergence {
+) -> ConvergenceReport {
     let repair_result =
         wait_while_pending(timeout, async || describe_pending_repair(gateway).await).await;
     let gc_result = if wait_for_gc {
@@ -260,7 +261,7 @@ pub async fn converge(
     };
     let replica_mismatches =
         replicas::compare_replica_states(gateway.metadata(), replica_count).await;
-    Convergence {
+    ConvergenceReport {
         stripe_table: StripeTable::read(gateway.metadata()).await,
         repair_result,
         gc_result,
@@ -284,13 +285,13 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
         )));
     }
     let shard_stats = verify_stripes(gateway, &rows).await?;
-    if shard_stats.full_width_stripe_count == shard_stats.stripes {
+    if shard_stats.full_width_stripe_count == shard_stats.stripe_count {
         return Ok(None);
     }
 
     let (intact_stripe_count, total_stripe_count, max_missing_shards) = (
         shard_stats.full_width_stripe_count,
-        shard_stats.stripes,
+        shard_stats.stripe_count,
         shard_stats.max_missing_shards,
     );
     Ok(Some(format!(

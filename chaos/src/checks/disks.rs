@@ -75,7 +75,7 @@ pub fn check(
 pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskReport> {
     let mut copies_by_disk: BTreeMap<DiskId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
     std::thread::scope(|scope| {
-        let readers: Vec<_> = disk_dirs(cluster_dir)?
+        let reader_threads: Vec<_> = disk_dirs(cluster_dir)?
             .into_iter()
             .filter_map(|dir| Some((read_superblock_from_dir(&dir).ok()??, dir)))
             .map(|(superblock, dir)| {
@@ -85,8 +85,8 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
                 )
             })
             .collect();
-        for (disk_id, reader) in readers {
-            let copies = reader
+        for (disk_id, reader_thread) in reader_threads {
+            let copies = reader_thread
                 .join()
                 .ok()
                 .context("a thread that reads shards from the disks for verification panicked")??;
@@ -99,14 +99,14 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
 
 /// Returns the disk directories of all nodes.
 fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut directories = Vec::new();
+    let mut dirs = Vec::new();
     for dir_entry in std::fs::read_dir(cluster_dir)? {
         let node_dir = dir_entry?.path();
         if node_dir
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("node-"))
         {
-            directories.extend(
+            dirs.extend(
                 std::fs::read_dir(&node_dir)?
                     .flatten()
                     .map(|entry| entry.path())
@@ -114,7 +114,7 @@ fn disk_dirs(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
             );
         }
     }
-    Ok(directories)
+    Ok(dirs)
 }
 
 fn build_report(
@@ -134,7 +134,7 @@ fn build_report(
         let mut intact_shard_count = 0;
         for shard_index in row.shards() {
             let digest = row.digests[shard_index.get()];
-            let key = ShardKey {
+            let shard_key = ShardKey {
                 stripe: row.id,
                 index: shard_index,
                 digest,
@@ -147,7 +147,7 @@ fn build_report(
             };
             let problem = match copies_by_disk
                 .get_mut(&disk_id)
-                .map(|copies| copies.remove(&key))
+                .map(|copies| copies.remove(&shard_key))
             {
                 Some(Some(copy)) if copy.is_intact => {
                     intact_shard_count += 1;
@@ -165,7 +165,8 @@ fn build_report(
                 ));
             }
         }
-        report.intact_stripe_count += usize::from(intact_shard_count == row.shape().total_shards());
+        report.intact_stripe_count +=
+            usize::from(intact_shard_count == row.shape().total_shard_count());
     }
     // A disk that is marked as lost gets no more writes, not even tombstones. Its leftover shards
     // therefore do not count as orphans.
@@ -186,7 +187,7 @@ fn build_report(
 impl fmt::Display for DiskReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let to_mib = |bytes: u64| bytes >> 20;
-        let (total_stripe_count, intact_count, orphan_count) = (
+        let (total_stripe_count, intact_stripe_count, orphan_count) = (
             self.stripe_count,
             self.intact_stripe_count,
             self.orphan_count,
@@ -194,7 +195,7 @@ impl fmt::Display for DiskReport {
         let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
         write!(
             formatter,
-            "on disk: {intact_count} of {total_stripe_count} stripes intact; {orphan_count} orphaned shards occupy \
+            "on disk: {intact_stripe_count} of {total_stripe_count} stripes intact; {orphan_count} orphaned shards occupy \
              {orphaned_mib} of {total_mib} MiB"
         )
     }
@@ -204,9 +205,10 @@ impl DiskReport {
     pub fn violations(&self, forbid_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
         if self.intact_stripe_count < self.stripe_count {
-            let (intact_count, total_stripe_count) = (self.intact_stripe_count, self.stripe_count);
+            let (intact_stripe_count, total_stripe_count) =
+                (self.intact_stripe_count, self.stripe_count);
             let text = format!(
-                "only {intact_count} of {total_stripe_count} stripes are intact on disk; {}",
+                "only {intact_stripe_count} of {total_stripe_count} stripes are intact on disk; {}",
                 self.shard_problems.join("; ")
             );
             violations.push(Violation::new("I5", text));
@@ -222,7 +224,7 @@ impl DiskReport {
 /// A record in a segment file. It holds either a shard copy, or tombstones that delete earlier
 /// copies.
 enum SegmentRecord {
-    Stored(ShardKey, ShardCopy),
+    Shard(ShardKey, ShardCopy),
     Tombstoned(Vec<Tombstone>),
 }
 
@@ -236,24 +238,25 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
             .file_name()
             .is_some_and(|name| name.to_string_lossy().starts_with("segment-"))
         {
-            let segment_bytes = std::fs::read(&path)
+            let segment_contents = std::fs::read(&path)
                 .with_context(|| format!("failed to read {}", path.display()))?;
-            read_segment(&segment_bytes, superblock, &mut records_by_sequence);
+            parse_segment_records(&segment_contents, superblock, &mut records_by_sequence);
         }
     }
     let mut copies = HashMap::new();
     for record in records_by_sequence.into_values() {
         match record {
-            SegmentRecord::Stored(key, copy) => drop(copies.insert(key, copy)),
+            SegmentRecord::Shard(key, copy) => drop(copies.insert(key, copy)),
             SegmentRecord::Tombstoned(tombstones) => {
                 for Tombstone {
                     key,
-                    segment_generation_id: generation,
+                    segment_generation_id,
                     sequence,
                 } in tombstones
                 {
                     let is_tombstoned_copy = |copy: &ShardCopy| {
-                        (copy.segment_generation, copy.record_sequence) == (generation, sequence)
+                        (copy.segment_generation, copy.record_sequence)
+                            == (segment_generation_id, sequence)
                     };
                     if copies.get(&key).is_some_and(is_tombstoned_copy) {
                         copies.remove(&key);
@@ -269,16 +272,16 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
 ///
 /// Skips any record with a damaged header, as a node does. Such a record is not an orphan, because
 /// a node can no longer find it. Its space is freed together with its segment.
-fn read_segment(
-    segment_bytes: &[u8],
+fn parse_segment_records(
+    segment_contents: &[u8],
     superblock: &Superblock,
     records_by_sequence: &mut BTreeMap<u64, SegmentRecord>,
 ) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()
-        .filter_map(|offset| SegmentHeader::from_bytes(segment_bytes.get(offset..)?));
+        .filter_map(|offset| SegmentHeader::from_bytes(segment_contents.get(offset..)?));
     let headers_of_this_disk =
-        headers.filter(|header| header.disk_generation == superblock.generation);
+        headers.filter(|header| header.disk_generation == superblock.disk_generation);
     let Some(segment_header) = headers_of_this_disk.max_by_key(|header| header.order) else {
         return;
     };
@@ -286,7 +289,7 @@ fn read_segment(
         FIRST_RECORD_OFFSET as usize,
         segment_header.min_sequence.checked_sub(1),
     );
-    while let Some(raw_record) = segment_bytes
+    while let Some(raw_record) = segment_contents
         .get(next_offset..)
         .filter(|rest| rest.len() >= BLOCK_BYTES)
     {
@@ -298,7 +301,7 @@ fn read_segment(
         let is_at_expected_position = stamp.segment_generation == segment_header.generation_id
             && stamp.matches_offset(offset as u32);
         if !is_at_expected_position
-            || last_sequence.is_some_and(|last_sequence| stamp.sequence_number <= last_sequence)
+            || last_sequence.is_some_and(|last| stamp.sequence_number <= last)
         {
             continue;
         }
@@ -316,7 +319,7 @@ fn read_segment(
             if copy.is_intact {
                 next_offset = offset + copy.record_bytes;
             }
-            SegmentRecord::Stored(ShardKey::from(&shard_header), copy)
+            SegmentRecord::Shard(ShardKey::from(&shard_header), copy)
         } else {
             continue;
         };

@@ -65,17 +65,17 @@ impl HandleReport {
 pub async fn run_handle_workload(
     metadata: Metadata,
     gateway_addresses: Vec<(String, String)>,
-    journal: HistoryRecorder,
+    history_recorder: HistoryRecorder,
     seed: u64,
     deadline: Instant,
 ) -> HandleReport {
     let mut report = HandleReport::default();
-    let run_holder = |(client_id, addresses)| {
+    let run_holder = |(client_id, http_and_rdma_addresses)| {
         let holder = HandleHolder {
             client_id,
-            http_and_rdma_address: addresses,
-            journal: &journal,
-            random: StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40),
+            http_and_rdma_addresses,
+            history_recorder: &history_recorder,
+            rng: StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40),
             last_sequence_number: 0,
             report: HandleReport::default(),
         };
@@ -95,9 +95,9 @@ pub async fn run_handle_workload(
 
 struct HandleHolder<'a> {
     client_id: u16,
-    http_and_rdma_address: &'a (String, String),
-    journal: &'a HistoryRecorder,
-    random: StdRng,
+    http_and_rdma_addresses: &'a (String, String),
+    history_recorder: &'a HistoryRecorder,
+    rng: StdRng,
     last_sequence_number: u32,
     report: HandleReport,
 }
@@ -117,7 +117,7 @@ impl HandleHolder<'_> {
                 match &session {
                     Some(session) => self.run_round(session).await,
                     None => {
-                        session = Some(self.set_up(metadata).await?);
+                        session = Some(self.create_session(metadata).await?);
                         Ok(())
                     }
                 }
@@ -136,7 +136,7 @@ impl HandleHolder<'_> {
         self.report
     }
 
-    async fn set_up(&mut self, metadata: &Metadata) -> Result<HolderSession> {
+    async fn create_session(&mut self, metadata: &Metadata) -> Result<HolderSession> {
         let (access_key, secret_key) = HOLDER_CREDENTIALS;
         let user = User {
             access_key: access_key.to_owned(),
@@ -147,10 +147,10 @@ impl HandleHolder<'_> {
         };
         let command = ClusterCommand::PutUser { user };
         metadata.cluster_command(command).await??;
-        let bucket_suffix = self.next_sequence();
+        let bucket_suffix = self.next_sequence_number();
         let bucket_name = format!("{BUCKET}-handles-{}-{bucket_suffix}", self.client_id);
         let root_s3_client = S3::new(
-            &self.http_and_rdma_address.0,
+            &self.http_and_rdma_addresses.0,
             "us-east-1",
             &bucket_name,
             ROOT_CREDENTIALS.0,
@@ -159,7 +159,7 @@ impl HandleHolder<'_> {
         root_s3_client.create_bucket().await?;
         allow_reads_only_of(&root_s3_client, "none").await?;
         let mut client_config = ClientConfig::new(access_key, secret_key);
-        client_config.endpoints = vec![self.http_and_rdma_address.1.parse()?];
+        client_config.endpoints = vec![self.http_and_rdma_addresses.1.parse()?];
         (client_config.pool_bytes, client_config.encryption) = (4 << 20, WireEncryption::Never);
         client_config.retry.patience = Duration::from_secs(2);
         let mut session = HolderSession {
@@ -167,8 +167,8 @@ impl HandleHolder<'_> {
             holder_client: Client::connect(client_config).await?,
             long_lived_handles: Vec::new(),
         };
-        for number in 0..LONG_LIVED_HANDLE_COUNT {
-            let key = format!("kept/{number}");
+        for object_index in 0..LONG_LIVED_HANDLE_COUNT {
+            let key = format!("kept/{object_index}");
             let handle_and_value = self.store_and_open(&session, &key, 64 << 10, false).await?;
             session.long_lived_handles.push(handle_and_value);
         }
@@ -176,12 +176,12 @@ impl HandleHolder<'_> {
     }
 
     async fn run_round(&mut self, session: &HolderSession) -> Result<()> {
-        let key = format!("round-{}", self.next_sequence());
+        let key = format!("round-{}", self.next_sequence_number());
         allow_reads_only_of(&session.root_s3_client, &key).await?;
-        let object_bytes = self.random.random_range(8..400 << 10);
+        let object_bytes = self.rng.random_range(8..400 << 10);
         let mut handles_and_values = Vec::new();
         for _ in 0..3 {
-            let is_one_sided = self.random.random_bool(0.7);
+            let is_one_sided = self.rng.random_bool(0.7);
             handles_and_values.push(
                 self.store_and_open(session, &key, object_bytes, is_one_sided)
                     .await?,
@@ -196,7 +196,7 @@ impl HandleHolder<'_> {
             }
             sleep(STEP_INTERVAL).await;
         }
-        if self.random.random_bool(0.5) {
+        if self.rng.random_bool(0.5) {
             self.verify_revocation(session, &key, &handles_and_values)
                 .await?;
         }
@@ -210,7 +210,7 @@ impl HandleHolder<'_> {
         object_bytes: u64,
         is_one_sided: bool,
     ) -> Result<(ObjectHandle, Value)> {
-        let value = Value::new(self.client_id, self.next_sequence(), object_bytes);
+        let value = Value::new(self.client_id, self.next_sequence_number(), object_bytes);
         session
             .root_s3_client
             .put(key, value.pattern().to_bytes())
@@ -220,27 +220,27 @@ impl HandleHolder<'_> {
             emulates_one_sided: true,
             ..OpenOptions::default()
         };
-        let open_future =
+        let pending_open =
             session
                 .holder_client
                 .open(session.root_s3_client.bucket(), key, &options);
-        let open_future = open_future.await?;
-        if open_future.object().etag.to_string() != value.etag() {
-            self.add_violation("I2", &open_future, "did not open the latest version");
+        let handle = pending_open.await?;
+        if handle.object().etag.to_string() != value.etag() {
+            self.add_violation("I2", &handle, "did not open the latest version");
         }
-        Ok((open_future, value))
+        Ok((handle, value))
     }
 
     async fn verify_read(&mut self, handle: &ObjectHandle, value: Value) -> Result<()> {
-        let start = self.random.random_range(0..value.bytes());
-        let end = self.random.random_range(start + 1..=value.bytes());
+        let start = self.rng.random_range(0..value.object_bytes());
+        let end = self.rng.random_range(start + 1..=value.object_bytes());
         let validation_failures_before = handle.validation_failures();
-        let data = if self.random.random_bool(0.5) {
+        let data = if self.rng.random_bool(0.5) {
             handle.view(start..end).await?.to_vec()
         } else {
             let mut data = vec![0; (end - start) as usize];
-            let length = handle.read_at(start, &mut data).await?;
-            data.truncate(length);
+            let bytes_read = handle.read_at(start, &mut data).await?;
+            data.truncate(bytes_read);
             data
         };
         if data.len() as u64 != end - start || !value.pattern().matches(start, &data) {
@@ -292,7 +292,7 @@ impl HandleHolder<'_> {
         Ok(())
     }
 
-    fn next_sequence(&mut self) -> u32 {
+    fn next_sequence_number(&mut self) -> u32 {
         self.last_sequence_number += 1;
         self.last_sequence_number
     }
@@ -302,9 +302,9 @@ impl HandleHolder<'_> {
             invariant: invariant_id,
             text: format!(
                 "handle {handle:?} on gateway {} {problem}",
-                self.http_and_rdma_address.1
+                self.http_and_rdma_addresses.1
             ),
-            at: self.journal.now_us(),
+            at: self.history_recorder.now_us(),
         });
     }
 }
@@ -313,7 +313,7 @@ impl HandleHolder<'_> {
 /// `kept/`. The policy also grants `s3:ListBucket`, so that a missing key is not reported as
 /// `AccessDenied`.
 async fn allow_reads_only_of(root_s3_client: &S3, key: &str) -> Result<()> {
-    let (arn, user) = (
+    let (bucket_arn, user_name) = (
         format!("arn:aws:s3:::{}", root_s3_client.bucket()),
         HOLDER_CREDENTIALS.0,
     );
@@ -321,9 +321,9 @@ async fn allow_reads_only_of(root_s3_client: &S3, key: &str) -> Result<()> {
         "Version": "2012-10-17",
         "Statement": [{
             "Effect": "Allow",
-            "Principal": { "AWS": format!("arn:aws:iam::000000000000:user/{user}") },
+            "Principal": { "AWS": format!("arn:aws:iam::000000000000:user/{user_name}") },
             "Action": ["s3:GetObject", "s3:ListBucket"],
-            "Resource": [&arn, format!("{arn}/{key}"), format!("{arn}/kept/*")],
+            "Resource": [&bucket_arn, format!("{bucket_arn}/{key}"), format!("{bucket_arn}/kept/*")],
         }],
     });
     let query = [("policy", "")];

@@ -27,8 +27,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
-use tenfour_report::model::{Health, HealthTimeLimits};
-use tenfour_report::verdict::{State, Verdict};
+use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
+use tenfour_report::verdict::{Severity, Verdict};
 use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{DiskId, NodeId, Shape, StripeRow};
 use tokio::time::{Instant, sleep};
@@ -58,14 +58,14 @@ impl FailureTolerance {
         replica_failures: None,
     };
 
-    fn from_health(health: &Health) -> Self {
+    fn from_health(health: &ClusterHealth) -> Self {
         // The health report may have scanned only some of the stripes with misplaced shards. In
         // that case it warns that its tolerance may be too high, so ignore the value.
         let tolerance = health
             .tolerance
-            .filter(|_| health.stripes.has_scanned_all_misplaced);
+            .filter(|_| health.stripe_redundancy.has_scanned_all_misplaced);
         let (node_failures, disk_failures) = tolerance
-            .map(|tolerance| (tolerance.nodes, tolerance.disks))
+            .map(|tolerance| (tolerance.node_losses, tolerance.disk_losses))
             .unzip();
         Self {
             node_failures,
@@ -75,22 +75,24 @@ impl FailureTolerance {
     }
 
     /// Computes an upper bound on the fault tolerance of the stripes in `rows` while
-    /// `down_processes` are down. Deliberately shares no code with the health report that it
+    /// `down_process_names` are down. Deliberately shares no code with the health report that it
     /// checks.
     pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
-        down_processes: &BTreeSet<String>,
+        down_process_names: &BTreeSet<String>,
     ) -> Self {
-        let down_replica_count = down_processes
+        let down_replica_count = down_process_names
             .iter()
             .filter(|name| name.starts_with("meta-"))
             .count();
         let tolerated_replica_failures =
             (META_REPLICA_COUNT as usize / 2).checked_sub(down_replica_count);
         let parse_node_id = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
-        let down_node_ids: BTreeSet<NodeId> =
-            down_processes.iter().filter_map(parse_node_id).collect();
+        let down_node_ids: BTreeSet<NodeId> = down_process_names
+            .iter()
+            .filter_map(parse_node_id)
+            .collect();
         let is_disk_available = |disk_id: &DiskId| {
             !map.is_lost(*disk_id)
                 && map
@@ -103,13 +105,13 @@ impl FailureTolerance {
             replica_failures: tolerated_replica_failures,
         };
         for row in rows {
-            let available_locations = row.shards().map(|shard_index| {
+            let available_disks_per_shard = row.shards().map(|shard_index| {
                 map.shard_locations(row, shard_index)
                     .filter(is_disk_available)
                     .collect()
             });
-            let disks_per_shard: Vec<Vec<DiskId>> = available_locations
-                .filter(|available_locations: &Vec<DiskId>| !available_locations.is_empty())
+            let disks_per_shard: Vec<Vec<DiskId>> = available_disks_per_shard
+                .filter(|disk_ids: &Vec<DiskId>| !disk_ids.is_empty())
                 .collect();
             bound.node_failures = bound.node_failures.min(tolerated_losses(
                 &disks_per_shard,
@@ -125,7 +127,7 @@ impl FailureTolerance {
         bound
     }
 
-    fn exceeds(self, bound: Self) -> bool {
+    fn exceeds_in_any_kind(self, bound: Self) -> bool {
         self.node_failures > bound.node_failures
             || self.disk_failures > bound.disk_failures
             || self.replica_failures > bound.replica_failures
@@ -153,11 +155,18 @@ fn tolerated_losses<D: Ord>(
     }
     let mut sorted_shard_counts: Vec<usize> = shards_per_domain.into_values().collect();
     sorted_shard_counts.sort_unstable();
-    let shards_remaining_after = |losses| {
-        disks_per_shard.len() - sorted_shard_counts.iter().rev().take(losses).sum::<usize>()
+    let shards_remaining_after = |lost_domain_count| {
+        disks_per_shard.len()
+            - sorted_shard_counts
+                .iter()
+                .rev()
+                .take(lost_domain_count)
+                .sum::<usize>()
     };
     (0..=PARITY_SHARDS)
-        .take_while(|losses| shards_remaining_after(*losses) >= shape.data_shards())
+        .take_while(|lost_domain_count| {
+            shards_remaining_after(*lost_domain_count) >= shape.data_shard_count()
+        })
         .last()
 }
 
@@ -180,23 +189,25 @@ pub struct HealthSample {
 pub async fn sample_health_reports(
     cluster: &Cluster,
     metadata: &Metadata,
-    journal: &HistoryRecorder,
+    history_recorder: &HistoryRecorder,
     deadline: Instant,
 ) -> Vec<HealthSample> {
     let mut samples = Vec::new();
     let mut earlier_table = StripeTable::read(metadata).await.ok();
     while Instant::now() < deadline {
-        let (query_start_us, down_before_query) = (journal.now_us(), down_processes(cluster));
-        let health = Health::collect(metadata, HealthTimeLimits::for_monitoring_check())
+        let (query_start_us, down_before_query) =
+            (history_recorder.now_us(), list_down_processes(cluster));
+        let health = ClusterHealth::collect(metadata, HealthTimeLimits::for_monitoring_check())
             .await
             .ok();
-        let (query_end_us, down_after_query) = (journal.now_us(), down_processes(cluster));
+        let (query_end_us, down_after_query) =
+            (history_recorder.now_us(), list_down_processes(cluster));
         let later_table = StripeTable::read(metadata).await.ok();
         let processes_down_throughout = down_before_query
             .intersection(&down_after_query)
             .map(|(name, _)| name.clone())
             .collect();
-        let bound = match (&earlier_table, &later_table) {
+        let upper_bound = match (&earlier_table, &later_table) {
             (Some(earlier_table), Some(later_table)) => FailureTolerance::upper_bound(
                 &earlier_table.map,
                 unchanged_stripes(earlier_table, later_table),
@@ -210,7 +221,7 @@ pub async fn sample_health_reports(
         };
         let is_ok = health
             .as_ref()
-            .is_some_and(|health| Verdict::new(health).worst_severity == State::Ok);
+            .is_some_and(|health| Verdict::new(health).worst_severity == Severity::Ok);
         let claimed_tolerance = health
             .as_ref()
             .map_or(FailureTolerance::NONE, FailureTolerance::from_health);
@@ -219,7 +230,7 @@ pub async fn sample_health_reports(
             ended_us: query_end_us,
             is_ok,
             claimed_tolerance,
-            upper_bound: bound,
+            upper_bound,
         });
         earlier_table = later_table;
         sleep(SAMPLE_INTERVAL).await;
@@ -249,8 +260,8 @@ fn unchanged_stripes<'a>(
 /// Returns the names of the processes that are dead, or stopped by a signal. Each stopped process
 /// is paired with its context switch counts from `/proc`. By comparing two results, a caller can
 /// tell whether the process ran in between.
-fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
-    let pids = cluster.pids();
+fn list_down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
+    let pids = cluster.running_pids();
     let entry_if_down = |name: &String| {
         let Some(pid) = pids.get(name) else {
             return Some((name.clone(), String::new()));
@@ -279,23 +290,25 @@ pub fn check_health_samples(
     faults: &[InjectedFault],
 ) -> Vec<Violation> {
     let is_overstated_throughout = |window: &&[HealthSample]| {
-        window
-            .iter()
-            .all(|sample| sample.claimed_tolerance.exceeds(sample.upper_bound))
+        window.iter().all(|sample| {
+            sample
+                .claimed_tolerance
+                .exceeds_in_any_kind(sample.upper_bound)
+        })
     };
-    let overstatement = samples
+    let overstatement_violation = samples
         .windows(OVERSTATED_SAMPLES_MIN)
         .find(is_overstated_throughout)
         .map(|window| {
             let HealthSample {
                 started_us: first_start_us,
                 claimed_tolerance,
-                upper_bound: bound,
+                upper_bound,
                 ..
             } = &window[0];
             let text = format!(
                 "the cluster reports a fault tolerance of {claimed_tolerance:?}, but its actual \
-                 tolerance is at most {bound:?}"
+                 tolerance is at most {upper_bound:?}"
             );
             Violation {
                 invariant: "I13",
@@ -304,7 +317,7 @@ pub fn check_health_samples(
             }
         });
     let mut healthy_periods = samples.split(|sample| !sample.is_ok);
-    let outage = healthy_periods.find_map(|healthy_samples| {
+    let outage_violation = healthy_periods.find_map(|healthy_samples| {
         find_outage(
             healthy_samples.first()?.ended_us,
             healthy_samples.last()?.started_us,
@@ -312,7 +325,10 @@ pub fn check_health_samples(
             faults,
         )
     });
-    overstatement.into_iter().chain(outage).collect()
+    overstatement_violation
+        .into_iter()
+        .chain(outage_violation)
+        .collect()
 }
 
 /// Looks for a write outage between `start_us` and `end_us`, and returns it as a violation. In an
@@ -323,12 +339,12 @@ fn find_outage(
     history: &[Record],
     faults: &[InjectedFault],
 ) -> Option<Violation> {
-    let is_put = |record: &&Record| {
+    let is_workload_put = |record: &&Record| {
         matches!(record.action, Action::Put { .. }) && record.client < FIRST_EXEMPT_CLIENT_ID
     };
     let mut puts: Vec<&Record> = history
         .iter()
-        .filter(is_put)
+        .filter(is_workload_put)
         .filter(|put| put.end_us <= end_us)
         .collect();
     puts.sort_by_key(|put| put.end_us);
@@ -370,13 +386,13 @@ pub async fn verify_claimed_tolerance(
     seed: u64,
 ) -> Result<Vec<String>> {
     let (node_count, replica_count) = wait_for_claimed_tolerance(metadata).await?;
-    let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));
+    let (pids, mut rng) = (cluster.running_pids(), StdRng::seed_from_u64(seed ^ 0xd211));
     let mut victims = Vec::new();
     for (name_prefix, count) in [("node-", node_count), ("meta-", replica_count)] {
         victims.extend(
             pids.iter()
                 .filter(|(name, _)| name.starts_with(name_prefix))
-                .sample(&mut random, count),
+                .sample(&mut rng, count),
         );
     }
     let signal_all = |signal| {
@@ -402,9 +418,10 @@ pub async fn verify_claimed_tolerance(
 async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize)> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let claimed_tolerance = Health::collect(metadata, HealthTimeLimits::for_monitoring_check())
-            .await
-            .map(|health| FailureTolerance::from_health(&health));
+        let claimed_tolerance =
+            ClusterHealth::collect(metadata, HealthTimeLimits::for_monitoring_check())
+                .await
+                .map(|health| FailureTolerance::from_health(&health));
         match claimed_tolerance {
             Ok(FailureTolerance {
                 node_failures: Some(node_failures),

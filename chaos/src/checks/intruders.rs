@@ -59,9 +59,9 @@ impl IntruderReport {
 pub struct Intruder {
     client_id: u16,
     bucket: Bucket,
-    journal: HistoryRecorder,
+    history_recorder: HistoryRecorder,
     version_registry: VersionRegistry,
-    random: StdRng,
+    rng: StdRng,
     last_upload_sequence: u32,
     report: IntruderReport,
 }
@@ -72,19 +72,19 @@ impl Intruder {
     pub fn new(
         intruder_index: u16,
         address: &str,
-        journal: HistoryRecorder,
+        history_recorder: HistoryRecorder,
         version_registry: VersionRegistry,
         seed: u64,
     ) -> Result<Self> {
         let bucket = Bucket::new(address.parse()?, UrlStyle::Path, BUCKET, "us-east-1")?;
         let client_id = FIRST_INTRUDER_ID + intruder_index;
-        let random = StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40);
+        let rng = StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40);
         Ok(Self {
             client_id,
             bucket,
-            journal,
+            history_recorder,
             version_registry,
-            random,
+            rng,
             last_upload_sequence: 0,
             report: IntruderReport::default(),
         })
@@ -93,14 +93,18 @@ impl Intruder {
     /// Sends requests until `deadline`.
     pub async fn run(mut self, deadline: Instant) -> IntruderReport {
         while Instant::now() < deadline {
-            match self.random.random_range(0..3) {
-                0 => self.abort_upload().await,
+            match self.rng.random_range(0..3) {
+                0 => self.start_and_abort_upload().await,
                 1 => {
-                    self.send_unauthorized("with a wrong secret", "a-wrong-secret", Duration::ZERO)
-                        .await;
+                    self.verify_request_is_denied(
+                        "with a wrong secret",
+                        "a-wrong-secret",
+                        Duration::ZERO,
+                    )
+                    .await;
                 }
                 _ => {
-                    self.send_unauthorized(
+                    self.verify_request_is_denied(
                         "with an expired URL",
                         ROOT_CREDENTIALS.1,
                         URL_EXPIRY_DELAY,
@@ -108,22 +112,19 @@ impl Intruder {
                     .await;
                 }
             }
-            sleep(Duration::from_millis(
-                self.random.random_range(PAUSE_RANGE_MS),
-            ))
-            .await;
+            sleep(Duration::from_millis(self.rng.random_range(PAUSE_RANGE_MS))).await;
         }
         self.report
     }
 
     fn random_key(&mut self) -> String {
-        keys().choose(&mut self.random).cloned().unwrap_or_default()
+        keys().choose(&mut self.rng).cloned().unwrap_or_default()
     }
 
     /// Sends a request with a URL presigned with `secret_key`, and checks that it is rejected.
     /// Either the secret must be wrong, or `send_delay` must be non-zero, which makes the URL
     /// expire before it is sent.
-    async fn send_unauthorized(
+    async fn verify_request_is_denied(
         &mut self,
         defect_description: &str,
         secret_key: &str,
@@ -135,7 +136,7 @@ impl Intruder {
         );
         let url_lifetime = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"]
-            .choose(&mut self.random)
+            .choose(&mut self.rng)
             .unwrap_or(&"GET");
         let url = match method {
             "GET" => self
@@ -153,19 +154,19 @@ impl Intruder {
         };
         sleep(send_delay).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
-        let request = async {
+        let request_future = async {
             let mut stream = send_request_head(method, url.as_str(), body.len() as u64).await?;
             stream.write_all(body).await?;
             read_status(&mut stream).await
         };
-        match timeout(REQUEST_TIMEOUT, request).await {
+        match timeout(REQUEST_TIMEOUT, request_future).await {
             // A 404 is a violation too: an unauthorized client must not learn whether the object
             // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!(
                     "{method} {key} {defect_description} should have been denied, but returned status {status}"
                 );
-                let violation_time_us = self.journal.now_us();
+                let violation_time_us = self.history_recorder.now_us();
                 self.report.violations.push(Violation {
                     invariant: "I10",
                     text,
@@ -178,11 +179,11 @@ impl Intruder {
     }
 
     /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
-    async fn abort_upload(&mut self) {
+    async fn start_and_abort_upload(&mut self) {
         self.last_upload_sequence += 1;
         let (key, object_size) = (
             self.random_key(),
-            self.random.random_range(1000..ABORTED_UPLOAD_BYTES_MAX),
+            self.rng.random_range(1000..ABORTED_UPLOAD_BYTES_MAX),
         );
         let value = Value::new(self.client_id, self.last_upload_sequence, object_size);
         self.version_registry.register(&key, value, value.etag());
@@ -193,23 +194,23 @@ impl Intruder {
                 &key,
             )
             .sign(REQUEST_TIMEOUT);
-        let content = value.pattern().to_bytes();
-        let initial_byte_count = self.random.random_range(0..content.len());
-        let trickled_byte_count = if self.random.random_ratio(1, 4) {
+        let body = value.pattern().to_bytes();
+        let initial_byte_count = self.rng.random_range(0..body.len());
+        let trickled_byte_count = if self.rng.random_ratio(1, 4) {
             TRICKLE_BYTES_AND_PAUSE.0
         } else {
             0
         };
-        let start_us = self.journal.now_us();
-        let request = async {
+        let start_us = self.history_recorder.now_us();
+        let request_future = async {
             let mut stream = send_request_head("PUT", url.as_str(), object_size).await?;
             stream
-                .write_all(content.get(..initial_byte_count).unwrap_or_default())
+                .write_all(body.get(..initial_byte_count).unwrap_or_default())
                 .await?;
             // The last byte is never sent.
-            for byte in content
+            for byte in body
                 .iter()
-                .take(content.len() - 1)
+                .take(body.len() - 1)
                 .skip(initial_byte_count)
                 .take(trickled_byte_count as usize)
             {
@@ -219,10 +220,10 @@ impl Intruder {
             anyhow::Ok(())
         };
         self.report.aborted_upload_count += usize::from(matches!(
-            timeout(REQUEST_TIMEOUT, request).await,
+            timeout(REQUEST_TIMEOUT, request_future).await,
             Ok(Ok(()))
         ));
-        self.journal.add(Record {
+        self.history_recorder.add(Record {
             client: self.client_id,
             endpoint: "a broken connection".to_owned(),
             key,
@@ -232,7 +233,7 @@ impl Intruder {
                 parts: false,
             },
             start_us,
-            end_us: self.journal.now_us(),
+            end_us: self.history_recorder.now_us(),
             outcome: Outcome::Failed("the client aborted the upload".to_owned()),
         });
     }

@@ -13,7 +13,8 @@
 //! it.
 
 use crate::checks::versions::{
-    is_certainly_removed, is_unanswered_forbidden_removal, latest_effect_time_us, may_be_removed,
+    is_certainly_removed, is_unanswered_forbidden_removal, latest_effect_time_us,
+    may_have_been_removed,
 };
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::value::Value;
@@ -67,15 +68,16 @@ fn is_possibly_applied_write(record: &Record) -> bool {
 /// Checks a key that the listing omits. Returns an error description if `writes`, the writes to
 /// that key, prove that it should have been listed.
 fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
-    let is_stored_before_listing_and_not_removed = |put: &&&Record| match put.action {
+    let is_surviving_earlier_put = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
-            latest_effect_time_us(put) < listing.start_us && !may_be_removed(writes, value, listing)
+            latest_effect_time_us(put) < listing.start_us
+                && !may_have_been_removed(writes, value, listing)
         }
         _ => false,
     };
     let latest_put = writes
         .iter()
-        .filter(is_stored_before_listing_and_not_removed)
+        .filter(is_surviving_earlier_put)
         .max_by_key(|put| put.start_us)?;
     let may_delete_latest_put = |write: &&Record| match write.action {
         Action::Delete => true,
@@ -107,7 +109,7 @@ fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value)
         return Some("is listed with a version that had been removed".to_owned());
     }
     let supersedes_put = |write: &Record| match write.action.added_version() {
-        Some(version) => !may_be_removed(writes, version, listing),
+        Some(version) => !may_have_been_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
     let is_between_put_and_listing = |write: &Record| {

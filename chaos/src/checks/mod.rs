@@ -16,7 +16,7 @@ pub mod versions;
 pub use crate::violation::Violation;
 
 use crate::load::history::{Outcome, Record};
-use register::Verdict;
+use register::LinearizabilityVerdict;
 use std::collections::BTreeMap;
 
 /// Returns all violations in a history. If a key has too many possible operation orders to check
@@ -27,7 +27,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         if let Outcome::Wrong(problem) = &record.outcome {
             let text = format!(
                 "{} {} via endpoint {}: {problem}",
-                record.action.kind(),
+                record.action.kind_name(),
                 record.key,
                 record.endpoint
             );
@@ -71,18 +71,21 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 
 /// Converts the linearizability verdict for an object or version into a violation. Returns `None`
 /// if the history is linearizable.
-fn verdict_to_violation(key_or_version: &str, verdict: Verdict) -> Option<Violation> {
+fn verdict_to_violation(
+    key_or_version: &str,
+    verdict: LinearizabilityVerdict,
+) -> Option<Violation> {
     let (reason, record) = match verdict {
-        Verdict::Linearizable => return None,
-        Verdict::Violation(record) => ("the history is not linearizable at", record),
-        Verdict::Undecided(record) => (
+        LinearizabilityVerdict::Linearizable => return None,
+        LinearizabilityVerdict::Violation(record) => ("the history is not linearizable at", record),
+        LinearizabilityVerdict::Undecided(record) => (
             "the linearizability check found too many possible orders and gave up at",
             record,
         ),
     };
     let text = format!(
         "{key_or_version}: {reason} {} of client {} via endpoint {}, with outcome {:?}",
-        record.action.kind(),
+        record.action.kind_name(),
         record.client,
         record.endpoint,
         record.outcome

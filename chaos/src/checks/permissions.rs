@@ -13,18 +13,19 @@ use std::collections::BTreeMap;
 /// come from two test users: the "guest" in `load::permissions` and the "visitor" in
 /// `load::sharing`.
 pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
-    let mut records_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
+    let mut changes_and_requests_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> =
+        BTreeMap::new();
     for record in history {
         match record.action {
             Action::Allow | Action::Forbid | Action::Share(_) => {
-                records_by_bucket
+                changes_and_requests_by_bucket
                     .entry(&record.key)
                     .or_default()
                     .0
                     .push(record);
             }
             Action::Use | Action::Visit(_) => {
-                records_by_bucket
+                changes_and_requests_by_bucket
                     .entry(&record.key)
                     .or_default()
                     .1
@@ -33,13 +34,16 @@ pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
             _ => {}
         }
     }
-    records_by_bucket
+    changes_and_requests_by_bucket
         .into_values()
-        .flat_map(|(changes, requests)| check_requests(changes, &requests))
+        .flat_map(|(changes, requests)| check_requests_against_changes(changes, &requests))
         .collect()
 }
 
-fn check_requests(mut permission_changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
+fn check_requests_against_changes(
+    mut permission_changes: Vec<&Record>,
+    requests: &[&Record],
+) -> Vec<Violation> {
     permission_changes.sort_by_key(|change| change.start_us);
     let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
     // Ignore everything after the first change with an unknown outcome. That change may take effect
@@ -77,7 +81,7 @@ fn check_requests(mut permission_changes: Vec<&Record>, requests: &[&Record]) ->
         let text = format!(
             "{}: {} via endpoint {} {problem} earlier",
             request.key,
-            request.action.kind(),
+            request.action.kind_name(),
             request.endpoint
         );
         Some(Violation {

@@ -30,7 +30,7 @@ const STATES_MAX: usize = 200_000;
 
 /// The result of the linearizability search.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum LinearizabilityVerdict {
     /// Some order explains all operations.
     Linearizable,
     /// No order explains this operation together with all earlier ones.
@@ -41,20 +41,20 @@ pub enum Verdict {
 
 /// An operation's precondition and effect on the register.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Effect {
+enum RegisterEffect {
     Write {
         new_value: Option<Value>,
         condition: Condition,
     },
-    Rejected {
+    RejectedWrite {
         condition: Condition,
     },
     Read(Option<Value>),
     RemoveVersion(Value),
 }
 
-struct Operation<'a> {
-    effect: Effect,
+struct RegisterOperation<'a> {
+    effect: RegisterEffect,
     record: &'a Record,
     has_known_outcome: bool,
     /// For an operation with an unknown outcome, the index of the previous such operation with the
@@ -71,7 +71,7 @@ struct SearchState {
 
 /// Checks that the operations on one key are linearizable. `records` may be in any order. The
 /// object is initially absent.
-pub fn check_linearizability(records: &[&Record]) -> Verdict {
+pub fn check_linearizability(records: &[&Record]) -> LinearizabilityVerdict {
     let operations = build_operations(records);
     let mut request_and_response_events: Vec<(u64, bool, usize)> = Vec::new();
     for (op_index, operation) in operations.iter().enumerate() {
@@ -99,25 +99,25 @@ pub fn check_linearizability(records: &[&Record]) -> Verdict {
                     .map_or_else(placeholder_record, |operation| operation.record.clone()),
             )
         };
-        let Some(next_states) = reachable_states(
+        let Some(next_states) = find_reachable_states(
             &operations,
             (&pending_ops, &completed_ops),
             states,
             op_index,
         ) else {
-            return Verdict::Undecided(current_record());
+            return LinearizabilityVerdict::Undecided(current_record());
         };
         if next_states.is_empty() {
-            return Verdict::Violation(current_record());
+            return LinearizabilityVerdict::Violation(current_record());
         }
         pending_ops.remove(&op_index);
         completed_ops.insert(op_index);
         states = remove_dominated_states(next_states, &operations);
     }
-    Verdict::Linearizable
+    LinearizabilityVerdict::Linearizable
 }
 
-fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
+fn build_operations<'a>(records: &[&'a Record]) -> Vec<RegisterOperation<'a>> {
     let mut observed_versions: HashSet<Value> = records
         .iter()
         .filter_map(|record| referenced_version(record))
@@ -141,7 +141,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .any(|record| record.action.removed_version().is_some());
     let mut sorted_records: Vec<&Record> = records.to_vec();
     sorted_records.sort_by_key(|record| record.start_us);
-    let mut last_unknown_op_by_effect: HashMap<Effect, usize> = HashMap::new();
+    let mut last_unknown_op_by_effect: HashMap<RegisterEffect, usize> = HashMap::new();
     let mut operations = Vec::new();
     for record in sorted_records {
         let Some((mut effect, has_known_outcome)) = effect_of(record) else {
@@ -150,7 +150,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         // If the history contains version removals, ignore the precondition of a write with an
         // unknown outcome. The search may apply that write late, when the removal of a newer
         // version first exposes it. By then, its precondition may no longer hold.
-        if let Effect::Write { condition, .. } = &mut effect
+        if let RegisterEffect::Write { condition, .. } = &mut effect
             && has_removals
             && !has_known_outcome
         {
@@ -160,7 +160,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         let predecessor_index = (!has_known_outcome)
             .then(|| last_unknown_op_by_effect.insert(effect, operations.len()))
             .flatten();
-        operations.push(Operation {
+        operations.push(RegisterOperation {
             effect,
             record,
             has_known_outcome,
@@ -187,21 +187,24 @@ fn referenced_version(record: &Record) -> Option<Value> {
 
 /// Maps all unobserved versions to `Value(1)`, and all unobserved delete markers to `Value(0)`,
 /// since no client can tell them apart. This reduces the number of search states.
-fn merge_unobserved_versions(effect: Effect, observed_versions: &HashSet<Value>) -> Effect {
+fn merge_unobserved_versions(
+    effect: RegisterEffect,
+    observed_versions: &HashSet<Value>,
+) -> RegisterEffect {
     match effect {
-        Effect::Write {
+        RegisterEffect::Write {
             new_value: Some(value),
             condition,
-        } if !observed_versions.contains(&value) => Effect::Write {
-            new_value: Some(Value(value.bytes().min(1))),
+        } if !observed_versions.contains(&value) => RegisterEffect::Write {
+            new_value: Some(Value(value.object_bytes().min(1))),
             condition,
         },
-        Effect::Write {
+        RegisterEffect::Write {
             new_value: None,
             condition: Condition::Is(value),
-        } if !observed_versions.contains(&value) => Effect::Write {
+        } if !observed_versions.contains(&value) => RegisterEffect::Write {
             new_value: None,
-            condition: Condition::Is(Value(value.bytes().min(1))),
+            condition: Condition::Is(Value(value.object_bytes().min(1))),
         },
         effect => effect,
     }
@@ -209,35 +212,37 @@ fn merge_unobserved_versions(effect: Effect, observed_versions: &HashSet<Value>)
 
 /// Returns a record's effect on the register, and whether its outcome is known. Returns `None` if
 /// the operation definitely had no effect, or is checked elsewhere.
-fn effect_of(record: &Record) -> Option<(Effect, bool)> {
+fn effect_of(record: &Record) -> Option<(RegisterEffect, bool)> {
     let write_effect = match record.action {
         Action::GetVersion(_) | Action::HeadVersion(_) => return None,
         Action::Put {
             value, condition, ..
-        } => Effect::Write {
+        } => RegisterEffect::Write {
             new_value: Some(value),
             condition,
         },
-        Action::Mark(delete_marker) => Effect::Write {
+        Action::Mark(delete_marker) => RegisterEffect::Write {
             new_value: Some(delete_marker),
             condition: Condition::None,
         },
-        Action::RemoveVersion { version, .. } => Effect::RemoveVersion(version),
-        Action::Expire(value) => Effect::Write {
+        Action::RemoveVersion { version, .. } => RegisterEffect::RemoveVersion(version),
+        Action::Expire(value) => RegisterEffect::Write {
             new_value: None,
             condition: Condition::Is(value),
         },
-        _ => Effect::Write {
+        _ => RegisterEffect::Write {
             new_value: None,
             condition: Condition::None,
         },
     };
     match (&record.outcome, &record.action) {
-        (Outcome::Observed(observed_value), _) => Some((Effect::Read(*observed_value), true)),
+        (Outcome::Observed(observed_value), _) => {
+            Some((RegisterEffect::Read(*observed_value), true))
+        }
         (Outcome::Done, action) if action.is_write() => Some((write_effect, true)),
         (Outcome::Unknown(_), action) if action.is_write() => Some((write_effect, false)),
         (Outcome::Rejected, Action::Put { condition, .. }) => Some((
-            Effect::Rejected {
+            RegisterEffect::RejectedWrite {
                 condition: *condition,
             },
             true,
@@ -251,27 +256,29 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
 ///
 /// If the effect removes the newest version, `possible_newest_versions` supplies the result.
 fn apply_effect(
-    effect: Effect,
+    effect: RegisterEffect,
     register_value: Option<Value>,
     possible_newest_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
 ) -> Vec<Option<Value>> {
-    let visible_object = register_value.filter(|value| !value.is_marker());
+    let visible_object = register_value.filter(|value| !value.is_delete_marker());
     let condition_holds = |condition: Condition| match condition {
         Condition::None => true,
         Condition::Absent => visible_object.is_none(),
         Condition::Is(value) => visible_object == Some(value),
     };
     let (is_possible, next_value) = match effect {
-        Effect::Write {
+        RegisterEffect::Write {
             new_value: written_value,
             condition,
         } => (condition_holds(condition), written_value),
-        Effect::Rejected { condition } => (!condition_holds(condition), register_value),
-        Effect::Read(observed_value) => (observed_value == visible_object, register_value),
-        Effect::RemoveVersion(value) if register_value == Some(value) => {
+        RegisterEffect::RejectedWrite { condition } => {
+            (!condition_holds(condition), register_value)
+        }
+        RegisterEffect::Read(observed_value) => (observed_value == visible_object, register_value),
+        RegisterEffect::RemoveVersion(value) if register_value == Some(value) => {
             return possible_newest_versions(value);
         }
-        Effect::RemoveVersion(_) => (true, register_value),
+        RegisterEffect::RemoveVersion(_) => (true, register_value),
     };
     if is_possible {
         vec![next_value]
@@ -284,7 +291,7 @@ fn apply_effect(
 /// version is ruled out only if its write completed before the write of another remaining version
 /// started.
 fn possible_newest_versions(
-    operations: &[Operation<'_>],
+    operations: &[RegisterOperation<'_>],
     completed_ops: &BTreeSet<usize>,
     applied_op_indexes: &BTreeSet<usize>,
     removed_version: Value,
@@ -295,32 +302,35 @@ fn possible_newest_versions(
             .chain(applied_op_indexes)
             .filter_map(|op_index| operations.get(*op_index))
     };
-    let removals = applied_operations().filter_map(|operation| match operation.effect {
-        Effect::RemoveVersion(value) => Some(value),
-        _ => None,
-    });
-    let removed_versions: HashSet<Value> = removals.chain([removed_version]).collect();
+    let previously_removed_versions =
+        applied_operations().filter_map(|operation| match operation.effect {
+            RegisterEffect::RemoveVersion(value) => Some(value),
+            _ => None,
+        });
+    let removed_versions: HashSet<Value> = previously_removed_versions
+        .chain([removed_version])
+        .collect();
     let added_versions = applied_operations().filter_map(|operation| match operation.effect {
-        Effect::Write {
+        RegisterEffect::Write {
             new_value: Some(value),
             ..
         } if !removed_versions.contains(&value) => Some((value, operation)),
         _ => None,
     });
-    let remaining_versions: Vec<(Value, &Operation<'_>)> = added_versions.collect();
+    let remaining_versions: Vec<(Value, &RegisterOperation<'_>)> = added_versions.collect();
     let latest_start_us = remaining_versions
         .iter()
         .map(|(_, operation)| operation.record.start_us)
         .max()
         .unwrap_or(0);
-    let may_be_newest = |operation: &Operation<'_>| {
+    let may_be_newest = |operation: &RegisterOperation<'_>| {
         !operation.has_known_outcome || operation.record.end_us >= latest_start_us
     };
-    let candidates = remaining_versions
+    let newest_candidates = remaining_versions
         .iter()
         .filter(|(_, operation)| may_be_newest(operation));
     let newest_versions: HashSet<Option<Value>> =
-        candidates.map(|(value, _)| Some(*value)).collect();
+        newest_candidates.map(|(value, _)| Some(*value)).collect();
     if newest_versions.is_empty() {
         vec![None]
     } else {
@@ -333,8 +343,8 @@ fn possible_newest_versions(
 /// visits more than `STATES_MAX` states.
 ///
 /// A state is skipped if a visited state dominates it, as defined at [`VisitedStates`].
-fn reachable_states(
-    operations: &[Operation<'_>],
+fn find_reachable_states(
+    operations: &[RegisterOperation<'_>],
     (pending_ops, completed_ops): (&BTreeSet<usize>, &BTreeSet<usize>),
     states: HashSet<SearchState>,
     completing_op_index: usize,
@@ -343,15 +353,15 @@ fn reachable_states(
     let mut visited_states = VisitedStates::default();
     // Start with the states that have applied the fewest operations, so that dominating states are
     // visited first.
-    let mut queue: VecDeque<SearchState> = VecDeque::new();
+    let mut states_to_expand: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
     states.sort_by_key(|search_state| search_state.applied_op_indexes.len());
-    queue.extend(
+    states_to_expand.extend(
         states.into_iter().filter(|search_state| {
             visited_states.insert_unless_dominated(search_state, operations)
         }),
     );
-    while let Some(search_state) = queue.pop_front() {
+    while let Some(search_state) = states_to_expand.pop_front() {
         if search_state
             .applied_op_indexes
             .contains(&completing_op_index)
@@ -361,15 +371,18 @@ fn reachable_states(
             result_states.push(search_state);
             continue;
         }
-        for &candidate_index in pending_ops {
-            let Some(operation) = operations.get(candidate_index) else {
+        for &candidate_op_index in pending_ops {
+            let Some(operation) = operations.get(candidate_op_index) else {
                 continue;
             };
             let is_predecessor_applied =
                 operation.predecessor_index.is_none_or(|predecessor_index| {
                     search_state.applied_op_indexes.contains(&predecessor_index)
                 });
-            if !is_predecessor_applied || search_state.applied_op_indexes.contains(&candidate_index)
+            if !is_predecessor_applied
+                || search_state
+                    .applied_op_indexes
+                    .contains(&candidate_op_index)
             {
                 continue;
             }
@@ -387,13 +400,13 @@ fn reachable_states(
                 newest_versions_without,
             ) {
                 let mut next_applied_ops = search_state.applied_op_indexes.clone();
-                next_applied_ops.insert(candidate_index);
+                next_applied_ops.insert(candidate_op_index);
                 let next_state = SearchState {
                     register_value: next_value,
                     applied_op_indexes: next_applied_ops,
                 };
                 if visited_states.insert_unless_dominated(&next_state, operations) {
-                    queue.push_back(next_state);
+                    states_to_expand.push_back(next_state);
                 }
             }
         }
@@ -421,7 +434,7 @@ impl VisitedStates {
     fn insert_unless_dominated(
         &mut self,
         search_state: &SearchState,
-        operations: &[Operation<'_>],
+        operations: &[RegisterOperation<'_>],
     ) -> bool {
         let has_known_outcome = |op_index: &usize| {
             operations
@@ -455,7 +468,7 @@ impl VisitedStates {
 /// Removes dominated states (see [`VisitedStates`]).
 fn remove_dominated_states(
     states: Vec<SearchState>,
-    operations: &[Operation<'_>],
+    operations: &[RegisterOperation<'_>],
 ) -> HashSet<SearchState> {
     let has_known_outcome = |op_index: &usize| {
         operations

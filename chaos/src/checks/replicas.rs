@@ -46,29 +46,29 @@ impl ElectionMonitor {
     pub async fn poll_replicas(
         metadata: Metadata,
         replica_count: usize,
-        journal: HistoryRecorder,
+        history_recorder: HistoryRecorder,
         deadline: Instant,
     ) -> Self {
         let mut monitor = Self {
-            last_all_voting_us: journal.now_us(),
+            last_all_voting_us: history_recorder.now_us(),
             ..Self::default()
         };
         while Instant::now() < deadline {
             let status = metadata.status().await;
             if let Ok(status) = &status {
-                monitor.record_leaders(status, journal.now_us());
+                monitor.record_and_check_leaders(status, history_recorder.now_us());
             }
             let tolerated_failures = status.ok().and_then(|status| status.tolerated_failures());
-            monitor.record_voting(
+            monitor.check_voting_timeout(
                 tolerated_failures >= Some((replica_count - 1) / 2),
-                journal.now_us(),
+                history_recorder.now_us(),
             );
             sleep(POLL_INTERVAL).await;
         }
         monitor
     }
 
-    fn record_voting(&mut self, are_all_voting: bool, now_us: u64) {
+    fn check_voting_timeout(&mut self, are_all_voting: bool, now_us: u64) {
         let time_without_all_voters =
             Duration::from_micros(now_us.saturating_sub(self.last_all_voting_us));
         if are_all_voting {
@@ -88,9 +88,9 @@ impl ElectionMonitor {
         }
     }
 
-    fn record_leaders(&mut self, status: &MetadataStatus, now_us: u64) {
-        for (_, replica) in &status.replicas {
-            for group_status in &replica.groups {
+    fn record_and_check_leaders(&mut self, status: &MetadataStatus, now_us: u64) {
+        for (_, replica_status) in &status.replicas {
+            for group_status in &replica_status.groups {
                 let Some(leader_id) = group_status.leader_id else {
                     continue;
                 };
@@ -122,16 +122,16 @@ pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -
     for group_id in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
         let (started_at, mut attempt_count) = (Instant::now(), 0);
         let problem_text = loop {
-            let digests = metadata.table_digests(group_id).await;
+            let replica_digests = metadata.table_digests(group_id).await;
             attempt_count += 1;
-            match compare_digests(&digests, replica_count) {
+            match compare_digests(&replica_digests, replica_count) {
                 Some(Ok(())) => break None,
                 Some(Err(text)) => break Some(format!("{group_id}: {text}")),
                 None if started_at.elapsed() > CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.0
                     && attempt_count >= CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.1 =>
                 {
                     let log_indexes: Vec<u64> =
-                        digests.iter().map(|(_, index, _)| *index).collect();
+                        replica_digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
                         "{group_id}: timed out waiting for the {replica_count} metadata replicas to reach the same log index: \
                          {log_indexes:?}"
@@ -145,19 +145,21 @@ pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -
     violations
 }
 
-/// Checks that all replicas report the same digest. Each entry of `digests` holds a replica's
+/// Checks that all replicas report the same digest. Each entry of `replica_digests` holds a replica's
 /// address, its log index and the digest of its tables. Returns `None` if they cannot be compared
 /// yet, because a replica is missing or the log indexes differ.
 fn compare_digests(
-    digests: &[(HostPort, u64, [u8; 16])],
+    replica_digests: &[(HostPort, u64, [u8; 16])],
     replica_count: usize,
 ) -> Option<Result<(), String>> {
-    let log_indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
-    if digests.len() < replica_count || log_indexes.len() != 1 {
+    let log_indexes: BTreeSet<u64> = replica_digests.iter().map(|(_, index, _)| *index).collect();
+    if replica_digests.len() < replica_count || log_indexes.len() != 1 {
         return None;
     }
-    let distinct_digests: BTreeSet<[u8; 16]> =
-        digests.iter().map(|(_, _, digest)| *digest).collect();
+    let distinct_digests: BTreeSet<[u8; 16]> = replica_digests
+        .iter()
+        .map(|(_, _, digest)| *digest)
+        .collect();
     let mismatch_message = || {
         format!(
             "the metadata replicas have diverged: {} different table digests at log index {log_indexes:?}",
@@ -177,10 +179,10 @@ mod tests {
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn metadata_status_from(replica_term_leader_triples: &[(u64, u64, u64)]) -> MetadataStatus {
-        let replica_status = |&(replica, term, leader): &(u64, u64, u64)| {
-            let group = GroupStatus {
+        let replica_status = |&(replica_id, term, leader_id): &(u64, u64, u64)| {
+            let group_status = GroupStatus {
                 group: MetaGroupId(1),
-                leader_id: Some(leader),
+                leader_id: Some(leader_id),
                 term,
                 voters: vec![1, 2, 3],
                 learners: Vec::new(),
@@ -191,8 +193,8 @@ mod tests {
             (
                 HostPort::from(([127, 0, 0, 1], 1)),
                 ReplicaStatus {
-                    replica_id: replica,
-                    groups: vec![group],
+                    replica_id,
+                    groups: vec![group_status],
                 },
             )
         };
@@ -208,10 +210,11 @@ mod tests {
     #[test]
     fn detects_two_leaders_in_one_term_across_samples() {
         let mut monitor = ElectionMonitor::default();
-        monitor.record_leaders(&metadata_status_from(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
-        monitor.record_leaders(&metadata_status_from(&[(1, 5, 3), (2, 4, 1)]), 2);
+        monitor
+            .record_and_check_leaders(&metadata_status_from(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
+        monitor.record_and_check_leaders(&metadata_status_from(&[(1, 5, 3), (2, 4, 1)]), 2);
         assert_eq!((monitor.term_count(), monitor.violations.len()), (3, 0));
-        monitor.record_leaders(&metadata_status_from(&[(2, 5, 2)]), 3);
+        monitor.record_and_check_leaders(&metadata_status_from(&[(2, 5, 2)]), 3);
         assert_eq!(monitor.violations.len(), 1);
     }
 
@@ -227,10 +230,10 @@ mod tests {
             (121, false),
         ];
         for (second, are_all_voting) in seconds_and_voting_flags {
-            monitor.record_voting(are_all_voting, second * 1_000_000);
+            monitor.check_voting_timeout(are_all_voting, second * 1_000_000);
             assert_eq!(monitor.violations.len(), 0, "after {second} s");
         }
-        monitor.record_voting(false, 122_000_000);
+        monitor.check_voting_timeout(false, 122_000_000);
         assert_eq!(monitor.violations.len(), 1);
     }
 

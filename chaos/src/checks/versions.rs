@@ -11,7 +11,7 @@ use crate::checks::Violation;
 use crate::checks::availability::FIRST_EXEMPT_CLIENT_ID;
 use crate::load::history::{Action, Condition, ListedVersion, Outcome, Record};
 use crate::load::value::Value;
-use crate::load::versioned::{ObjectLockKind, lock_for_key};
+use crate::load::versioned::{ObjectLockKind, lock_kind_for_key};
 use std::collections::BTreeMap;
 
 /// Returns the latest time, in µs, at which a write can have taken effect. A write with an unknown
@@ -33,7 +33,7 @@ pub fn is_certainly_removed(writes: &[&Record], version: Value, listing: &Record
 }
 
 /// Whether the version may have been removed before the listing ended.
-pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
+pub fn may_have_been_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
     writes.iter().any(|write| {
         write.action.removed_version() == Some(version) && write.start_us <= listing.end_us
     })
@@ -45,8 +45,8 @@ fn is_forbidden_removal(record: &Record) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else {
         return false;
     };
-    let lock_applies = |lock| !(bypass && lock == ObjectLockKind::Governance);
-    !version.is_marker() && lock_for_key(&record.key).is_some_and(lock_applies)
+    let lock_applies = |lock_kind| !(bypass && lock_kind == ObjectLockKind::Governance);
+    !version.is_delete_marker() && lock_kind_for_key(&record.key).is_some_and(lock_applies)
 }
 
 /// Whether the record is a request, with an unknown outcome, to remove a locked version. Object
@@ -63,7 +63,7 @@ const VERSION_PRESENT: Value = Value(1);
 /// treated like an unversioned key: its creation becomes a PUT, and its removal a DELETE. Each
 /// entry holds the key, the version and its history.
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
-    let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
+    let mut records_by_version: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history
         .iter()
         .filter(|record| !is_unanswered_forbidden_removal(record))
@@ -85,7 +85,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
             Outcome::Observed(Some(_)) => Outcome::Observed(Some(VERSION_PRESENT)),
             outcome => outcome.clone(),
         };
-        histories
+        records_by_version
             .entry((&record.key, version))
             .or_default()
             .push(Record {
@@ -97,7 +97,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
     // Skip versions that were only written, since the linearizability check of their key already
     // covers them.
     let is_read_or_removal = |record: &Record| !matches!(record.action, Action::Put { .. });
-    let histories_to_check = histories
+    let histories_to_check = records_by_version
         .into_iter()
         .filter(|(_, records)| records.iter().any(is_read_or_removal));
     histories_to_check
@@ -126,7 +126,7 @@ pub fn check_removals_and_listings(history: &[Record]) -> Vec<Violation> {
             let text = format!(
                 "{}: {} via endpoint {} {problem}",
                 record.key,
-                record.action.kind(),
+                record.action.kind_name(),
                 record.endpoint
             );
             violations.push(Violation {
@@ -219,7 +219,7 @@ fn check_listed_versions(
             continue;
         };
         let is_listed = entries.iter().any(|entry| entry.version == version);
-        if !is_listed && !may_be_removed(writes, version, listing) {
+        if !is_listed && !may_have_been_removed(writes, version, listing) {
             return Some(format!(
                 "{version:?} is missing from the listing, although it was added earlier and not removed"
             ));
@@ -248,20 +248,20 @@ fn check_listed_versions(
         {
             return Some(format!("{version:?} is listed twice"));
         }
-        let is_newer = |other_entry: &&&&ListedVersion| {
-            other_entry.version.is_marker() == version.is_marker()
+        let is_newer_of_same_kind = |other_entry: &&&&ListedVersion| {
+            other_entry.version.is_delete_marker() == version.is_delete_marker()
                 && write_that_added(other_entry.version).is_some_and(|other_write| {
                     other_write.start_us > latest_effect_time_us(adding_write)
                 })
         };
-        if let Some(newer_entry) = later_entries.iter().find(is_newer) {
+        if let Some(newer_entry) = later_entries.iter().find(is_newer_of_same_kind) {
             return Some(format!(
                 "{version:?} is listed before {:?}, which is newer",
                 newer_entry.version
             ));
         }
         let supersedes_entry = |write: &&&Record| {
-            let is_certainly_retained = |version| !may_be_removed(writes, version, listing);
+            let is_certainly_retained = |version| !may_have_been_removed(writes, version, listing);
             write
                 .action
                 .added_version()

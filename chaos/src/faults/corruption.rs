@@ -102,12 +102,12 @@ impl DiskSnapshot {
         let mut changed_blocks = Vec::new();
         for (path, old_content) in &self.0 {
             let new_content = std::fs::read(path).unwrap_or_default();
-            let blocks = old_content
+            let old_and_new_blocks = old_content
                 .chunks_exact(BLOCK_BYTES)
                 .zip(new_content.chunks_exact(BLOCK_BYTES))
                 .enumerate();
             let differing_blocks =
-                blocks.filter(|(_, (old_block, new_block))| old_block != new_block);
+                old_and_new_blocks.filter(|(_, (old_block, new_block))| old_block != new_block);
             changed_blocks.extend(
                 differing_blocks.map(|(block_index, (old_block, new_block))| {
                     (path, block_index, old_block, new_block.to_vec())
@@ -151,16 +151,16 @@ mod tests {
     #[test]
     fn lost_writes_are_reverted_and_misdirected_writes_land_elsewhere() {
         let dir = tempfile::tempdir().unwrap();
-        let segment = dir.path().join("segment-0");
+        let segment_path = dir.path().join("segment-0");
         let count_bytes_equal_to = |byte: u8| {
-            std::fs::read(&segment)
+            std::fs::read(&segment_path)
                 .unwrap()
                 .iter()
                 .filter(|actual| **actual == byte)
                 .count()
         };
         for should_misdirect in [false, true] {
-            std::fs::write(&segment, vec![1; 64 * BLOCK_BYTES]).unwrap();
+            std::fs::write(&segment_path, vec![1; 64 * BLOCK_BYTES]).unwrap();
             let snapshot = DiskSnapshot::take(dir.path()).unwrap();
             assert!(
                 snapshot
@@ -168,7 +168,7 @@ mod tests {
                     .is_err()
             );
             std::fs::write(
-                &segment,
+                &segment_path,
                 [vec![1; 32 * BLOCK_BYTES], vec![2; 32 * BLOCK_BYTES]].concat(),
             )
             .unwrap();
@@ -180,7 +180,8 @@ mod tests {
                 "{}",
                 count_bytes_equal_to(2)
             );
-            let is_misdirected = std::fs::read(&segment).unwrap()[..32 * BLOCK_BYTES].contains(&2);
+            let is_misdirected =
+                std::fs::read(&segment_path).unwrap()[..32 * BLOCK_BYTES].contains(&2);
             assert_eq!(is_misdirected, should_misdirect);
         }
     }

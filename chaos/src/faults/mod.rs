@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tenfour_daemon::connect::read_local_cluster_section;
-use tenfour_gateway::failpoints::NAMES;
+use tenfour_gateway::failpoints::ALL_FAILPOINT_NAMES;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::{ClusterMap, node_tolerance};
-use tenfour_report::model::{Health, HealthTimeLimits};
+use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::stripes::fetch_all_stripes;
 use tenfour_types::StripeRow;
 use tokio::sync::Mutex;
@@ -67,8 +67,8 @@ enum UndoAction {
     None,
     /// Ends the alternate pausing and resuming of a process, and leaves it running.
     StopThrottling(Pid),
-    RestoreSpace(PathBuf),
-    Resume(Pid),
+    RestoreDiskCapacity(PathBuf),
+    ResumeProcess(Pid),
     EndPartition(Partition),
 }
 
@@ -112,10 +112,10 @@ pub async fn inject_faults(
                 } else {
                     None
                 };
-                let is_ready = !must_run_alone || wait_for_node_tolerance(metadata).await;
+                let is_cluster_ready = !must_run_alone || wait_for_node_tolerance(metadata).await;
                 let start_us = recorder.now_us();
                 let start_result = match fault.kind {
-                    _ if !is_ready => Err(anyhow!(
+                    _ if !is_cluster_ready => Err(anyhow!(
                         "skipped: some stripes cannot tolerate a node failure yet"
                     )),
                     FaultKind::WipeMeta if !can_wipe_replica(metadata).await => Err(anyhow!(
@@ -172,11 +172,11 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     let deadline = Instant::now() + SMALL_CLUSTER_RECOVERY_TIMEOUT;
     while Instant::now() < deadline {
         if let Ok(health) =
-            Health::collect(metadata, HealthTimeLimits::for_monitoring_check()).await
-            && health.stripes.has_scanned_all_misplaced
+            ClusterHealth::collect(metadata, HealthTimeLimits::for_monitoring_check()).await
+            && health.stripe_redundancy.has_scanned_all_misplaced
             && health
                 .tolerance
-                .is_some_and(|tolerance| tolerance.nodes > 0)
+                .is_some_and(|tolerance| tolerance.node_losses > 0)
         {
             return true;
         }
@@ -201,10 +201,10 @@ fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
         row.override_for(shard_index)
             .or_else(|| map.home_disk_of(row, shard_index))
     };
-    let shard_nodes = row
+    let shard_node_ids = row
         .shards()
         .filter_map(|shard_index| map.node_of(disk_of(shard_index)?));
-    node_tolerance(shard_nodes, row.shape()) >= Some(NODES_WITH_DATA_LOSS_MAX)
+    node_tolerance(shard_node_ids, row.shape()) >= Some(NODES_WITH_DATA_LOSS_MAX)
 }
 
 /// Returns the process name of the leader of a random metadata group. The name is derived from the
@@ -233,8 +233,8 @@ async fn random_leader_name(
 fn end_fault(cluster: &Cluster, action: UndoAction) -> Result<()> {
     match action {
         UndoAction::None => Ok(()),
-        UndoAction::RestoreSpace(disk_dir) => resize_tmpfs(&disk_dir, SMALL_DISK_BYTES),
-        UndoAction::Resume(pid) | UndoAction::StopThrottling(pid) => {
+        UndoAction::RestoreDiskCapacity(disk_dir) => resize_tmpfs(&disk_dir, SMALL_DISK_BYTES),
+        UndoAction::ResumeProcess(pid) | UndoAction::StopThrottling(pid) => {
             Ok(kill_process(pid, Signal::CONT)?)
         }
         UndoAction::EndPartition(partition) => cluster
@@ -254,7 +254,7 @@ fn start_fault(
     fault_index: u16,
     rng: &mut StdRng,
 ) -> Result<(UndoAction, String)> {
-    let pid = cluster.pids().get(&fault.victim).copied();
+    let pid = cluster.running_pids().get(&fault.victim).copied();
     let pid = pid
         .and_then(Pid::from_raw)
         .context("skipped: the victim process was not running")?;
@@ -271,7 +271,7 @@ fn start_fault(
         FaultKind::PauseNode | FaultKind::PauseMeta | FaultKind::PauseGateway => {
             kill_process(pid, Signal::STOP)?;
             Ok((
-                UndoAction::Resume(pid),
+                UndoAction::ResumeProcess(pid),
                 format!(
                     "{process_label} paused for {} ms",
                     fault.duration.as_millis()
@@ -296,7 +296,7 @@ fn start_fault(
             let disk_dir = cluster.dir.join(&fault.victim).join("target");
             resize_tmpfs(&disk_dir, 0)?;
             Ok((
-                UndoAction::RestoreSpace(disk_dir),
+                UndoAction::RestoreDiskCapacity(disk_dir),
                 format!("disk full for {} ms", fault.duration.as_millis()),
             ))
         }
@@ -309,7 +309,7 @@ fn start_fault(
             wipe_dir(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
         FaultKind::StopGateway => {
-            let crash_point = NAMES
+            let crash_point = ALL_FAILPOINT_NAMES
                 .choose(rng)
                 .context("cannot inject a crash fault: no crash points are defined")?;
             let crash_point_spec = format!(
@@ -371,7 +371,7 @@ fn start_partition(
              namespaces",
     )?;
     let victim = fault.victim.as_str();
-    let mut peers: Vec<&str> = cluster
+    let mut partitioned_peers: Vec<&str> = cluster
         .process_names
         .iter()
         .map(String::as_str)
@@ -382,23 +382,23 @@ fn start_partition(
         // stale leader may remain reachable by the gateways. Or a leader may execute a request, but
         // its response is lost.
         0..3 => {
-            let roles = if victim.starts_with("gateway") {
+            let candidate_roles = if victim.starts_with("gateway") {
                 ["meta", "node"]
             } else {
                 ["meta", "gateway"]
             };
-            let role = *roles.choose(rng).unwrap_or(&"meta");
-            peers.retain(|peer| peer.starts_with(role));
+            let role = *candidate_roles.choose(rng).unwrap_or(&"meta");
+            partitioned_peers.retain(|peer| peer.starts_with(role));
         }
         3 => {
-            peers.shuffle(rng);
-            peers.truncate(rng.random_range(1..peers.len()));
-            peers.sort_unstable();
+            partitioned_peers.shuffle(rng);
+            partitioned_peers.truncate(rng.random_range(1..partitioned_peers.len()));
+            partitioned_peers.sort_unstable();
         }
         _ => {}
     }
-    let outbound_links = peers.iter().map(|peer| (victim, *peer));
-    let inbound_links = peers.iter().map(|peer| (*peer, victim));
+    let outbound_links = partitioned_peers.iter().map(|peer| (victim, *peer));
+    let inbound_links = partitioned_peers.iter().map(|peer| (*peer, victim));
     let (direction, cut_links): (&str, Vec<(&str, &str)>) = match rng.random_range(0..3) {
         0 => ("traffic to", outbound_links.collect()),
         1 => ("traffic from", inbound_links.collect()),
@@ -407,10 +407,10 @@ fn start_partition(
             outbound_links.chain(inbound_links).collect(),
         ),
     };
-    let peer_names = if peers.len() + 1 == cluster.process_names.len() {
+    let peer_names = if partitioned_peers.len() + 1 == cluster.process_names.len() {
         "all other processes".to_owned()
     } else {
-        peers.join(" ")
+        partitioned_peers.join(" ")
     };
     let partition = network.start_partition(fault_index, &cut_links)?;
     Ok((
@@ -465,11 +465,11 @@ pub async fn wait_for_processes(
     timeout: Duration,
 ) -> Result<Duration> {
     let started_at = Instant::now();
-    while cluster.pids().len() < process_count {
+    while cluster.running_pids().len() < process_count {
         if started_at.elapsed() > timeout {
             bail!(
                 "only {} of {process_count} processes are running after {} s",
-                cluster.pids().len(),
+                cluster.running_pids().len(),
                 timeout.as_secs()
             );
         }
@@ -506,11 +506,11 @@ mod tests {
         }
         map.groups = plan(&map, 1);
         let survives_when_spread_over = |node_count: u32| {
-            let placements = ShardIndex::all().zip((1..=node_count).cycle());
-            let overrides = placements
-                .map(|(index, node)| PlacementOverride {
+            let shard_node_pairs = ShardIndex::all().zip((1..=node_count).cycle());
+            let overrides = shard_node_pairs
+                .map(|(index, node_number)| PlacementOverride {
                     index,
-                    disk: DiskId(node),
+                    disk: DiskId(node_number),
                 })
                 .collect();
             let id = StripeId {

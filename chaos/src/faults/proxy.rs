@@ -24,7 +24,7 @@ const DELAY_RANGE_MS: std::ops::Range<u64> = 5..400;
 /// A proxy that listens on localhost until dropped.
 pub struct FaultInjectingProxy {
     /// URL that clients connect to.
-    pub address: String,
+    pub url: String,
     _accept_task: JoinSet<()>,
 }
 
@@ -41,28 +41,33 @@ impl FaultInjectingProxy {
         accept_task.spawn(async move {
             let mut connection_tasks = JoinSet::new();
             for connection_number in 0.. {
-                let Ok((client, _)) = listener.accept().await else {
+                let Ok((client_stream, _)) = listener.accept().await else {
                     return;
                 };
                 let rng = StdRng::seed_from_u64(seed ^ connection_number << 20);
-                connection_tasks.spawn(proxy_connection(client, gateway_address.clone(), rng));
+                connection_tasks.spawn(proxy_connection(
+                    client_stream,
+                    gateway_address.clone(),
+                    rng,
+                ));
                 while connection_tasks.try_join_next().is_some() {}
             }
         });
         Ok(Self {
-            address: url,
+            url,
             _accept_task: accept_task,
         })
     }
 }
 
 /// Forwards data in both directions, and closes the connection when either direction ends.
-async fn proxy_connection(mut client: TcpStream, gateway_address: String, mut rng: StdRng) {
-    let Ok(mut gateway) = TcpStream::connect(&gateway_address).await else {
+async fn proxy_connection(mut client_stream: TcpStream, gateway_address: String, mut rng: StdRng) {
+    let Ok(mut gateway_stream) = TcpStream::connect(&gateway_address).await else {
         return;
     };
     let response_rng = StdRng::seed_from_u64(rng.random());
-    let ((from_client, to_client), (from_gateway, to_gateway)) = (client.split(), gateway.split());
+    let ((from_client, to_client), (from_gateway, to_gateway)) =
+        (client_stream.split(), gateway_stream.split());
     tokio::select! {
         () = forward_with_faults(from_client, to_gateway, rng, true) => {}
         () = forward_with_faults(from_gateway, to_client, response_rng, false) => {}

@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tenfour_client::S3;
-use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private};
+use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private_toml};
 use tenfour_daemon::files::write_private_text;
 use tokio::process::{Child, Command};
 
@@ -25,7 +25,7 @@ pub(super) struct SimulatedHosts {
     dir: PathBuf,
     addresses: BTreeMap<u32, Ipv4Addr>,
     /// The running processes, by host number. They are killed on drop.
-    processes: BTreeMap<u32, Vec<Child>>,
+    processes_by_host: BTreeMap<u32, Vec<Child>>,
 }
 
 impl SimulatedHosts {
@@ -40,27 +40,27 @@ impl SimulatedHosts {
             tenfour_binary,
             dir: dir.to_owned(),
             addresses,
-            processes: BTreeMap::new(),
+            processes_by_host: BTreeMap::new(),
         };
         write_private_text(&dir.join("cluster.key"), &"5a".repeat(32))?;
         let credentials = Credentials {
             access_key: ROOT_CREDENTIALS.0.to_owned(),
             secret_key: ROOT_CREDENTIALS.1.to_owned(),
         };
-        write_private(&dir.join("credentials"), &credentials)?;
+        write_private_toml(&dir.join("credentials"), &credentials)?;
         write_private_text(&dir.join("cluster.toml"), &hosts.cluster_section_toml())?;
         Ok(hosts)
     }
 
     pub(super) fn read_cluster_section(&self) -> Result<ClusterSection> {
-        Ok(config::read::<CommonConfig>(&self.dir.join("cluster.toml"))?.cluster)
+        Ok(config::read_toml_file::<CommonConfig>(&self.dir.join("cluster.toml"))?.cluster)
     }
 
     /// Returns a client for the gateway of a host.
-    pub(super) fn client(&self, host_number: u32) -> Result<S3> {
-        let endpoint = format!("http://{}:9000", self.addresses[&host_number]);
+    pub(super) fn create_s3_client(&self, host_number: u32) -> Result<S3> {
+        let gateway_url = format!("http://{}:9000", self.addresses[&host_number]);
         Ok(S3::new(
-            &endpoint,
+            &gateway_url,
             "us-east-1",
             "hosts",
             ROOT_CREDENTIALS.0,
@@ -69,10 +69,10 @@ impl SimulatedHosts {
     }
 
     /// Starts all processes of a host.
-    pub(super) fn boot(&mut self, host_number: u32) -> Result<()> {
+    pub(super) fn start_host(&mut self, host_number: u32) -> Result<()> {
         let (name, is_first_boot) = (
             host_name(host_number),
-            !self.processes.contains_key(&host_number),
+            !self.processes_by_host.contains_key(&host_number),
         );
         let roles: &[&str] = if host_number <= INITIAL_HOST_COUNT {
             &["meta", "node", "gateway"]
@@ -86,7 +86,7 @@ impl SimulatedHosts {
                 &config_file,
                 &self.config_toml(host_number, role, is_first_boot),
             )?;
-            let log = File::options()
+            let log_file = File::options()
                 .create(true)
                 .append(true)
                 .open(config_file.with_extension("log"))?;
@@ -96,19 +96,22 @@ impl SimulatedHosts {
                 .args([role, "--end-with-stdin", "--config"])
                 .arg(config_file)
                 .stdin(Stdio::piped())
-                .stdout(log.try_clone()?)
-                .stderr(log)
+                .stdout(log_file.try_clone()?)
+                .stderr(log_file)
                 .kill_on_drop(true)
                 .spawn()
                 .context("failed to run nsenter (util-linux)")?;
-            self.processes.entry(host_number).or_default().push(child);
+            self.processes_by_host
+                .entry(host_number)
+                .or_default()
+                .push(child);
         }
         Ok(())
     }
 
     /// Kills all processes of a host with SIGKILL.
-    pub(super) async fn kill(&mut self, host_number: u32) -> Result<()> {
-        let mut children = std::mem::take(self.processes.entry(host_number).or_default());
+    pub(super) async fn kill_host(&mut self, host_number: u32) -> Result<()> {
+        let mut children = std::mem::take(self.processes_by_host.entry(host_number).or_default());
         children.iter_mut().try_for_each(Child::start_kill)?;
         for mut child in children {
             child.wait().await?;
@@ -117,13 +120,13 @@ impl SimulatedHosts {
     }
 
     /// Deletes everything that a stopped host has stored.
-    pub(super) fn wipe(&self, host_number: u32) -> Result<()> {
+    pub(super) fn wipe_host(&self, host_number: u32) -> Result<()> {
         Ok(fs::remove_dir_all(self.dir.join(host_name(host_number)))?)
     }
 
     fn cluster_section_toml(&self) -> String {
         let replica_addresses: Vec<String> = (1..=INITIAL_HOST_COUNT)
-            .map(|host| format!("'{}:9101'", self.addresses[&host]))
+            .map(|host_number| format!("'{}:9101'", self.addresses[&host_number]))
             .collect();
         format!(
             "[cluster]\nid = '{}'\nkey_file = '{}/cluster.key'\nmetadata = [{}]\n",
@@ -135,28 +138,27 @@ impl SimulatedHosts {
 
     fn config_toml(&self, host_number: u32, role: &str, is_first_boot: bool) -> String {
         let (address, root_dir) = (self.addresses[&host_number], self.dir.display());
-        let dir = format!("{root_dir}/{}", host_name(host_number));
+        let host_dir = format!("{root_dir}/{}", host_name(host_number));
         let mut lines = Vec::new();
         match role {
             "meta" => {
                 lines.push(format!(
-                    "id = {host_number}\nlisten = '{address}:9101'\nfolder = '{dir}/meta'\nbootstrap = {}\n\
+                    "id = {host_number}\nlisten = '{address}:9101'\nfolder = '{host_dir}/meta'\nbootstrap = {}\n\
                      replace_lost = true\ncredentials_file = '{root_dir}/credentials'\n[peers]",
                     host_number == 1 && is_first_boot
                 ));
-                lines.extend(
-                    (1..=INITIAL_HOST_COUNT)
-                        .map(|peer| format!("{peer} = '{}:9101'", self.addresses[&peer])),
-                );
+                lines.extend((1..=INITIAL_HOST_COUNT).map(|peer_number| {
+                    format!("{peer_number} = '{}:9101'", self.addresses[&peer_number])
+                }));
             }
             "node" => {
                 lines.push(format!(
                     "id = {host_number}\nlisten = ['{address}:9201']\nfabric = 'tcp'\nstaging = '64MiB'\n\
                      segment = '8MiB'"
                 ));
-                lines.extend((1..=DISKS_PER_HOST).map(|disk| {
+                lines.extend((1..=DISKS_PER_HOST).map(|disk_number| {
                     format!(
-                        "[[target]]\nid = {host_number}{disk}\nfolder = '{dir}/disk-{disk}'\n\
+                        "[[target]]\nid = {host_number}{disk_number}\nfolder = '{host_dir}/disk-{disk_number}'\n\
                          capacity = '2GiB'\nreplace_lost = true"
                     )
                 }));

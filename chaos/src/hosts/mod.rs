@@ -10,7 +10,7 @@ mod machines;
 
 use crate::checks::availability::RECOVERY_TIMEOUT;
 use crate::checks::convergence::REPAIR_TIMEOUT;
-use crate::run::{keep_temp_dir, resolve_binary};
+use crate::run::{find_or_build_binary, keep_temp_dir};
 use anyhow::{Context, Result, bail, ensure};
 use machines::{FINAL_HOST_COUNT, INITIAL_HOST_COUNT, SimulatedHosts};
 use std::cell::{Cell, RefCell};
@@ -21,10 +21,10 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::connect::connect_with_retry;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_report::model::{Health, HealthTimeLimits};
+use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::node_actions::{self, pending_slot_move_count};
 use tenfour_report::stripes::fetch_all_stripes;
-use tenfour_report::verdict::{State, Verdict};
+use tenfour_report::verdict::{Severity, Verdict};
 use tenfour_types::{NodeId, Shape};
 use tokio::time::{Instant, sleep};
 
@@ -38,7 +38,7 @@ const PUTS_PER_PHASE: usize = 12;
 const PUT_PAUSE: Duration = Duration::from_millis(150);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The host that loses its disks and its metadata replica.
-const WIPED_HOST: u32 = 2;
+const WIPED_HOST_NUMBER: u32 = 2;
 
 /// Options of `tenfour-chaos hosts`.
 #[derive(clap::Args, Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct HostsArguments {
 
 /// Runs the test, and returns the number of violations. If network namespaces are unavailable, the
 /// test fails when the `CI` environment variable is set, and is skipped otherwise.
-pub async fn run(
+pub async fn run_host_loss_test(
     arguments: HostsArguments,
     namespace_error: Option<anyhow::Error>,
 ) -> Result<usize> {
@@ -60,7 +60,10 @@ pub async fn run(
         return Ok(0);
     }
     let dir = tempfile::tempdir()?;
-    let hosts = SimulatedHosts::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
+    let hosts = SimulatedHosts::create(
+        find_or_build_binary(arguments.tenfour.as_deref())?,
+        dir.path(),
+    )?;
     let Err(error) = run_scenario(hosts).await else {
         return Ok(0);
     };
@@ -70,21 +73,21 @@ pub async fn run(
 }
 
 async fn run_scenario(mut hosts: SimulatedHosts) -> Result<()> {
-    (1..=INITIAL_HOST_COUNT).try_for_each(|host| hosts.boot(host))?;
+    (1..=INITIAL_HOST_COUNT).try_for_each(|host_number| hosts.start_host(host_number))?;
     let metadata = connect_with_retry(&hosts.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
     wait_for_nodes(&metadata, INITIAL_HOST_COUNT).await?;
     metadata
         .cluster_command(ClusterCommand::BuildPlacementGroups { count: None })
         .await??;
     let workload = Workload {
-        clients: (1..=INITIAL_HOST_COUNT)
-            .map(|host| Ok((host, hosts.client(host)?)))
+        clients_by_host: (1..=INITIAL_HOST_COUNT)
+            .map(|host_number| Ok((host_number, hosts.create_s3_client(host_number)?)))
             .collect::<Result<_>>()?,
         last_killed_host: Cell::new(None),
         acknowledged_objects: RefCell::default(),
     };
     retry_until_timeout(RECOVERY_TIMEOUT, async || {
-        Ok(workload.client(0).create_bucket().await?)
+        Ok(workload.live_gateway_client(0).create_bucket().await?)
     })
     .await?;
     tokio::select! {
@@ -101,13 +104,13 @@ async fn lose_hosts_and_grow(
     workload.verify_puts_and_reads("three hosts").await?;
     // Another host is killed after the wiped one. Reads then succeed only if the wiped host's
     // shards were rebuilt.
-    for host in 1..=INITIAL_HOST_COUNT {
-        kill_and_check(hosts, metadata, workload, host).await?;
-        if host == WIPED_HOST {
-            hosts.wipe(host)?;
-            println!("wiped host {host}");
+    for host_number in 1..=INITIAL_HOST_COUNT {
+        kill_host_and_verify(hosts, metadata, workload, host_number).await?;
+        if host_number == WIPED_HOST_NUMBER {
+            hosts.wipe_host(host_number)?;
+            println!("wiped host {host_number}");
         }
-        hosts.boot(host)?;
+        hosts.start_host(host_number)?;
     }
     wait_until_healthy(metadata).await?;
     let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
@@ -116,14 +119,16 @@ async fn lose_hosts_and_grow(
         "expected 8+4 as the widest stripe shape on three hosts, but found {stripe_counts_by_shape:?}"
     );
 
-    let new_hosts = INITIAL_HOST_COUNT + 1..=FINAL_HOST_COUNT;
-    new_hosts.clone().try_for_each(|host| hosts.boot(host))?;
+    let new_host_numbers = INITIAL_HOST_COUNT + 1..=FINAL_HOST_COUNT;
+    new_host_numbers
+        .clone()
+        .try_for_each(|host_number| hosts.start_host(host_number))?;
     wait_for_nodes(metadata, FINAL_HOST_COUNT).await?;
-    node_actions::admit_nodes(metadata, new_hosts.map(NodeId).collect()).await?;
+    node_actions::admit_nodes(metadata, new_host_numbers.map(NodeId).collect()).await?;
     workload
         .verify_puts_and_reads("growing to five hosts")
         .await?;
-    kill_and_check(hosts, metadata, workload, 1).await?;
+    kill_host_and_verify(hosts, metadata, workload, 1).await?;
     let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
     println!("stripes by shape: {stripe_counts_by_shape:?}");
     ensure!(
@@ -133,7 +138,7 @@ async fn lose_hosts_and_grow(
     Ok(())
 }
 
-async fn kill_and_check(
+async fn kill_host_and_verify(
     hosts: &mut SimulatedHosts,
     metadata: &Metadata,
     workload: &Workload,
@@ -141,7 +146,7 @@ async fn kill_and_check(
 ) -> Result<()> {
     println!("{}", wait_until_healthy(metadata).await?);
     workload.last_killed_host.set(Some(host_number));
-    hosts.kill(host_number).await?;
+    hosts.kill_host(host_number).await?;
     workload
         .verify_puts_and_reads(&format!("host {host_number} is dead"))
         .await
@@ -151,14 +156,15 @@ async fn kill_and_check(
 /// Returns the summary of the health report.
 async fn wait_until_healthy(metadata: &Metadata) -> Result<String> {
     let check_health = async || {
-        let health = Health::collect(metadata, HealthTimeLimits::for_monitoring_check()).await?;
+        let health =
+            ClusterHealth::collect(metadata, HealthTimeLimits::for_monitoring_check()).await?;
         let (verdict, map) = (Verdict::new(&health), &health.status.map);
         let is_rebalanced = map.moving_slot_count() + pending_slot_move_count(map) == 0;
         let tolerates_node_failure = health
             .tolerance
-            .is_some_and(|tolerance| tolerance.nodes > 0);
+            .is_some_and(|tolerance| tolerance.node_losses > 0);
         ensure!(
-            verdict.worst_severity == State::Ok && is_rebalanced && tolerates_node_failure,
+            verdict.worst_severity == Severity::Ok && is_rebalanced && tolerates_node_failure,
             "{verdict:?}"
         );
         Ok(verdict.summary)
@@ -181,11 +187,11 @@ async fn wait_for_nodes(metadata: &Metadata, expected_node_count: u32) -> Result
 }
 
 async fn count_stripes_by_shape(metadata: &Metadata) -> Result<BTreeMap<Shape, usize>> {
-    let mut counts = BTreeMap::new();
+    let mut stripe_counts_by_shape = BTreeMap::new();
     for row in fetch_all_stripes(metadata).await? {
-        *counts.entry(row.shape()).or_default() += 1;
+        *stripe_counts_by_shape.entry(row.shape()).or_default() += 1;
     }
-    Ok(counts)
+    Ok(stripe_counts_by_shape)
 }
 
 async fn retry_until_timeout<T>(
@@ -204,7 +210,7 @@ async fn retry_until_timeout<T>(
 /// The S3 clients, and the objects whose PUTs were acknowledged.
 struct Workload {
     /// One client for each host's gateway, by host number.
-    clients: BTreeMap<u32, S3>,
+    clients_by_host: BTreeMap<u32, S3>,
     /// The most recently killed host. Clients do not use its gateway.
     last_killed_host: Cell<Option<u32>>,
     acknowledged_objects: RefCell<Vec<(String, Pattern)>>,
@@ -212,9 +218,9 @@ struct Workload {
 
 impl Workload {
     /// Returns the client of a live gateway, chosen round-robin by `request_number`.
-    fn client(&self, request_number: u64) -> &S3 {
+    fn live_gateway_client(&self, request_number: u64) -> &S3 {
         let live_clients = self
-            .clients
+            .clients_by_host
             .iter()
             .filter(|(host, _)| Some(**host) != self.last_killed_host.get());
         let live_clients: Vec<&S3> = live_clients.map(|(_, client)| client).collect();
@@ -234,8 +240,13 @@ impl Workload {
                 format!("object-{object_number}"),
                 Pattern::new(object_number, size),
             );
-            let put = async || Ok(self.client(object_number).put(&key, body).await?);
-            retry_until_timeout(RECOVERY_TIMEOUT, put)
+            let try_put = async || {
+                Ok(self
+                    .live_gateway_client(object_number)
+                    .put(&key, body)
+                    .await?)
+            };
+            retry_until_timeout(RECOVERY_TIMEOUT, try_put)
                 .await
                 .with_context(|| format!("failed to store {key}"))?;
             self.acknowledged_objects.borrow_mut().push((key, body));
@@ -246,18 +257,21 @@ impl Workload {
 
     /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded, and then reads every acknowledged
     /// object, without retries.
-    async fn verify_puts_and_reads(&self, phase: &str) -> Result<()> {
+    async fn verify_puts_and_reads(&self, phase_name: &str) -> Result<()> {
         let target_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
         while self.acknowledged_objects.borrow().len() < target_count {
             sleep(POLL_INTERVAL).await;
         }
         let objects = self.acknowledged_objects.borrow().clone();
-        for (number, (key, body)) in (0..).zip(&objects) {
-            let result = self.client(number).get_compare(key, body).await;
-            result.with_context(|| format!("{phase}: failed to read {key}"))?;
+        for (object_number, (key, body)) in (0..).zip(&objects) {
+            let result = self
+                .live_gateway_client(object_number)
+                .get_compare(key, body)
+                .await;
+            result.with_context(|| format!("{phase_name}: failed to read {key}"))?;
         }
         println!(
-            "{phase}: PUTs succeed, and all {} objects are readable",
+            "{phase_name}: PUTs succeed, and all {} objects are readable",
             objects.len()
         );
         Ok(())

@@ -32,9 +32,9 @@ const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// One read in five is cancelled, after a random delay in this range.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of reads that `prepare` makes until one is served directly. On a loaded machine,
+/// Maximum number of reads that `connect_and_store_objects` makes until one is served directly. On a loaded machine,
 /// even healthy nodes can respond late, and the gateway then sends the data itself.
-const FIRST_READ_ATTEMPTS: u64 = 6;
+const INITIAL_READ_ATTEMPTS_MAX: u64 = 6;
 
 pub struct DirectReader {
     client: Client,
@@ -44,12 +44,12 @@ pub struct DirectReader {
     /// whole buffer pool. After a cancelled read, a new allocation must therefore return that
     /// read's memory.
     buffers: VecDeque<Buffer>,
-    report: DirectReport,
+    report: DirectReadReport,
 }
 
 /// The counters and violations that a [`DirectReader`] has collected.
 #[derive(Default)]
-pub struct DirectReport {
+pub struct DirectReadReport {
     /// Number of successful reads in which the nodes delivered at least part of the data directly.
     pub direct_read_count: usize,
     pub cancelled_read_count: usize,
@@ -59,7 +59,7 @@ pub struct DirectReport {
 impl DirectReader {
     /// Connects to a gateway's native-protocol endpoint, and stores the test objects. Then reads
     /// them until one read is served directly, and fails if none is.
-    pub async fn prepare(endpoint: &str, seed: u64) -> Result<Self> {
+    pub async fn connect_and_store_objects(endpoint: &str, seed: u64) -> Result<Self> {
         let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
         config.endpoints = vec![endpoint.parse()?];
         config.encryption = WireEncryption::Never;
@@ -71,20 +71,20 @@ impl DirectReader {
             ensure!(error.code() == Some("BucketAlreadyOwnedByYou"), error);
         }
         put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
-        for attempt in 0_u64.. {
+        for attempt_index in 0_u64.. {
             let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
             // Rotate through the objects. Once the gateway has sent an object twice, it serves that
             // object from its cache instead of directly.
-            let key = (attempt % OBJECT_COUNT).to_string();
+            let key = (attempt_index % OBJECT_COUNT).to_string();
             let (_, result) = client.get_object(BUCKET, &key, buffer, &options).await;
-            let served = result?.served;
-            if served.fabric == "direct" {
+            let delivery_info = result?.served;
+            if delivery_info.fabric == "direct" {
                 break;
             }
             ensure!(
-                attempt + 1 < FIRST_READ_ATTEMPTS,
+                attempt_index + 1 < INITIAL_READ_ATTEMPTS_MAX,
                 "the cluster is healthy, but no read via {endpoint} was served directly by the \
-                 nodes: {served:?}"
+                 nodes: {delivery_info:?}"
             );
             sleep(Duration::from_secs(1)).await;
         }
@@ -99,12 +99,12 @@ impl DirectReader {
             endpoint: endpoint.to_owned(),
             rng: StdRng::seed_from_u64(seed),
             buffers,
-            report: DirectReport::default(),
+            report: DirectReadReport::default(),
         })
     }
 
     /// Reads random ranges until `deadline`, or until the first violation.
-    pub async fn run(mut self, deadline: Instant) -> DirectReport {
+    pub async fn run(mut self, deadline: Instant) -> DirectReadReport {
         while Instant::now() < deadline
             && self.report.violations.is_empty()
             && let Some(buffer) = self.buffers.pop_front()
@@ -143,14 +143,14 @@ impl DirectReader {
             READ_TIMEOUT
         };
         let key = object_number.to_string();
-        let read = self.client.get_object(BUCKET, &key, buffer, &options);
-        let (buffer, result) = timeout(time_limit, read).await.ok()?;
+        let read_future = self.client.get_object(BUCKET, &key, buffer, &options);
+        let (buffer, result) = timeout(time_limit, read_future).await.ok()?;
         let buffer = buffer?;
         let is_direct = result
             .as_ref()
             .is_ok_and(|response| response.served.fabric == "direct");
         self.report.direct_read_count += usize::from(is_direct);
-        let (data, rest) = buffer.split_at(end - start);
+        let (data, unused_tail) = buffer.split_at(end - start);
         if result.is_ok_and(|response| {
             response.bytes != data.len()
                 || !object_content(object_number, OBJECT_BYTES).matches(start as u64, data)
@@ -160,7 +160,7 @@ impl DirectReader {
                 &format!("wrong data for bytes {start}..{end} of object {key}"),
             );
         }
-        if !is_filled_with_canary(rest) {
+        if !is_filled_with_canary(unused_tail) {
             self.add_violation(
                 "I3",
                 &format!(
@@ -188,9 +188,11 @@ impl DirectReader {
         }
     }
 
-    fn add_violation(&mut self, invariant: &'static str, problem: &str) {
+    fn add_violation(&mut self, invariant_id: &'static str, problem: &str) {
         let text = format!("direct read via endpoint {}: {problem}", self.endpoint);
-        self.report.violations.push(Violation::new(invariant, text));
+        self.report
+            .violations
+            .push(Violation::new(invariant_id, text));
     }
 }
 
@@ -198,13 +200,13 @@ impl DirectReader {
 pub(crate) async fn put_objects(
     client: &Client,
     bucket: &str,
-    count: u64,
+    object_count: u64,
     object_bytes: usize,
 ) -> Result<()> {
-    for number in 0..count {
+    for object_number in 0..object_count {
         let mut body = client.buffer(object_bytes).await?;
-        object_content(number, object_bytes).copy_to(&mut body);
-        let (key, options) = (number.to_string(), PutOptions::default());
+        object_content(object_number, object_bytes).copy_to(&mut body);
+        let (key, options) = (object_number.to_string(), PutOptions::default());
         client
             .put_object(bucket, &key, &body.freeze(), &options)
             .await?;

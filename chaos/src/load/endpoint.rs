@@ -113,14 +113,14 @@ impl Endpoint {
         condition: Condition,
     ) -> Result<PutItem, String> {
         self.version_registry.register(key, value, value.etag());
-        let buffer = self.client.buffer(value.bytes() as usize).await;
+        let buffer = self.client.buffer(value.object_bytes() as usize).await;
         let mut buffer = buffer.map_err(|error| error.to_string())?;
         value.pattern().copy_to(&mut buffer);
         let precondition = match condition {
             Condition::None => Precondition::None,
             Condition::Absent => Precondition::Absent,
-            Condition::Is(expected) => {
-                let etag = self.version_registry.etag(expected);
+            Condition::Is(expected_version) => {
+                let etag = self.version_registry.etag(expected_version);
                 Precondition::Match(vec![
                     etag.ok_or("the If-Match condition names a version that was never stored")?,
                 ])
@@ -236,7 +236,7 @@ impl Endpoint {
         };
         let (buffer, get_result) = self.client.get_object(BUCKET, key, buffer, &options).await;
         let response = match get_result {
-            Ok(get_result) => get_result,
+            Ok(response) => response,
             Err(error) => return classify_read_error(&error),
         };
         let data = buffer
@@ -256,7 +256,7 @@ impl Endpoint {
             Err(error) => return fail_all_items(error),
         };
         let results = match result {
-            Ok(fetched) => fetched.items,
+            Ok(batch_response) => batch_response.items,
             Err(error) => return fail_all_items(error),
         };
         let buffer = buffer.as_deref().unwrap_or_default();
@@ -264,12 +264,12 @@ impl Endpoint {
             .iter()
             .zip(results)
             .map(|(item, result)| match result {
-                Ok(fetched) => {
-                    let data = buffer.get(fetched.span()).unwrap_or_default();
+                Ok(item_response) => {
+                    let data = buffer.get(item_response.span()).unwrap_or_default();
                     Some(self.verify_returned_range(
                         &item.key,
                         item.range,
-                        (&fetched.object, fetched.range),
+                        (&item_response.object, item_response.range),
                         data,
                     ))
                 }
@@ -287,10 +287,10 @@ impl Endpoint {
         data: &[u8],
     ) -> Outcome {
         let expected_range = |value: Value| match requested_range {
-            Range::From(start, end) => (start, end.unwrap_or(u64::MAX).min(value.bytes())),
-            _ => (0, value.bytes()),
+            Range::From(start, end) => (start, end.unwrap_or(u64::MAX).min(value.object_bytes())),
+            _ => (0, value.object_bytes()),
         };
-        self.identify_and_verify(key, object, |value| {
+        self.identify_and_verify_version(key, object, |value| {
             if returned_range != expected_range(value)
                 || data.len() as u64 != returned_range.1 - returned_range.0
             {
@@ -316,21 +316,21 @@ impl Endpoint {
             .head_object(BUCKET, key, &GetOptions::default())
             .await
         {
-            Ok(response) => self.identify_and_verify(key, &response.object, |_| Ok(())),
+            Ok(response) => self.identify_and_verify_version(key, &response.object, |_| Ok(())),
             Err(error) => classify_read_error(&error),
         }
     }
 
-    fn identify_and_verify(
+    fn identify_and_verify_version(
         &self,
         key: &str,
         object: &ObjectInfo,
         verify_content: impl Fn(Value) -> Result<(), String>,
     ) -> Outcome {
-        let value = self
+        let identify_result = self
             .version_registry
             .identify_version(key, object.etag, object.size);
-        match value.and_then(|value| verify_content(value).map(|()| value)) {
+        match identify_result.and_then(|value| verify_content(value).map(|()| value)) {
             Ok(value) => Outcome::Observed(Some(value)),
             Err(problem) => Outcome::Wrong(problem),
         }

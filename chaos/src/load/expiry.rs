@@ -15,29 +15,29 @@ use tokio::time::{sleep, timeout};
 /// Length of a lifecycle day in simulated clusters.
 pub const LIFECYCLE_DAY: Duration = Duration::from_secs(1);
 pub const EXPIRING_KEY_PREFIX: &str = "expiring/";
-pub const KEY_COUNT: u32 = 6;
+pub const EXPIRING_KEY_COUNT: u32 = 6;
 /// Timeout of the `SetTime` command that `advance_days` sends to the metadata service. A lost
 /// command is harmless, because another is sent one `LIFECYCLE_DAY` later.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
 pub fn keys() -> impl Iterator<Item = String> {
-    (0..KEY_COUNT).map(|number| format!("{EXPIRING_KEY_PREFIX}{number}"))
+    (0..EXPIRING_KEY_COUNT).map(|number| format!("{EXPIRING_KEY_PREFIX}{number}"))
 }
 
 /// Returns the keys to write during the current `LIFECYCLE_DAY`. Even-numbered and odd-numbered
 /// keys are written on alternate days. Each key thus has a day without writes, during which its
 /// object becomes due to expire. When that day ends, the expiration races with new writes.
 pub fn todays_keys() -> Vec<String> {
-    let day = now_ms() / LIFECYCLE_DAY.as_millis() as u64;
-    keys().skip((day % 2) as usize).step_by(2).collect()
+    let day_number = now_ms() / LIFECYCLE_DAY.as_millis() as u64;
+    keys().skip((day_number % 2) as usize).step_by(2).collect()
 }
 
 fn now_ms() -> u64 {
-    let now = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Lifecycle rules use the time that is stored in the cluster's metadata. This task updates that

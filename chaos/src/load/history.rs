@@ -98,7 +98,7 @@ pub enum Action {
 
 impl Action {
     /// Returns the display name of the operation type.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Put { parts: true, .. } => "multipart",
             Self::Put {
@@ -203,7 +203,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns the display name of the outcome type.
-    pub fn kind(&self) -> &'static str {
+    pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Done | Self::Observed(_) | Self::Listed(_) | Self::ListedVersions(_) => "ok",
             Self::Rejected => "refused",

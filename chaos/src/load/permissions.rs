@@ -26,13 +26,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The guest's clients, one per gateway, take the next ids.
 const ADMIN_CLIENT_ID: u16 = 3000;
 const GUEST_SECRET_KEY: &str = "a-guest-and-no-more";
-const BUNDLE_REQUEST_HEADERS: [(&str, &str); 2] = [
+const MULTI_OBJECT_GET_HEADERS: [(&str, &str); 2] = [
     ("x-tigris-bundle-format", "tar"),
     ("x-tigris-bundle-on-error", "fail"),
 ];
 
 /// Runs the workload until `deadline`, with one guest client per gateway.
-pub async fn run(
+pub async fn run_permission_workload(
     metadata: Metadata,
     gateway_addresses: Vec<String>,
     recorder: HistoryRecorder,
@@ -41,19 +41,20 @@ pub async fn run(
 ) {
     // Number of the current guest; 0 until the first guest has been created.
     let current_guest_number = AtomicU32::new(0);
-    let guest_clients = (1..)
-        .zip(&gateway_addresses)
-        .map(|(gateway_number, address)| {
-            let rng =
-                StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID + gateway_number) << 40);
-            let guest_client = GuestClient {
-                gateway_number,
-                gateway_address: address,
-                recorder: &recorder,
-                rng,
-            };
-            guest_client.run(&current_guest_number, deadline)
-        });
+    let guest_client_futures =
+        (1..)
+            .zip(&gateway_addresses)
+            .map(|(gateway_number, gateway_address)| {
+                let rng =
+                    StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID + gateway_number) << 40);
+                let guest_client = GuestClient {
+                    gateway_number,
+                    gateway_address,
+                    recorder: &recorder,
+                    rng,
+                };
+                guest_client.run(&current_guest_number, deadline)
+            });
     let rng = StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID) << 40);
     let admin = AdminClient {
         metadata,
@@ -63,7 +64,7 @@ pub async fn run(
     };
     tokio::join!(
         admin.run(&current_guest_number, deadline),
-        join_all(guest_clients)
+        join_all(guest_client_futures)
     );
 }
 
@@ -205,21 +206,21 @@ impl GuestClient<'_> {
             return;
         };
         let start_us = self.recorder.now_us();
-        let request = if use_multi_object_get {
+        let request_future = if use_multi_object_get {
             let body = r#"{"keys": ["nothing"]}"#.to_owned();
             s3.ask(
                 "POST",
                 None,
                 &[("bundle", "")],
-                &BUNDLE_REQUEST_HEADERS,
+                &MULTI_OBJECT_GET_HEADERS,
                 body,
             )
         } else {
             s3.ask("GET", Some("nothing"), &[], &[], String::new())
         };
-        let outcome = match timeout(REQUEST_TIMEOUT, request).await {
+        let outcome = match timeout(REQUEST_TIMEOUT, request_future).await {
             Ok(Ok(_)) => Outcome::Done,
-            Ok(Err(error)) => classify_error(&error),
+            Ok(Err(error)) => classify_guest_read_error(&error),
             Err(_) => Outcome::Failed("the guest's read timed out".to_owned()),
         };
         self.recorder.add(Record {
@@ -236,7 +237,7 @@ impl GuestClient<'_> {
 
 /// Classifies the error of a guest's read. A missing key counts as success, because it shows that
 /// the request was authorized.
-fn classify_error(error: &ClientError) -> Outcome {
+fn classify_guest_read_error(error: &ClientError) -> Outcome {
     match error_code(error) {
         "NoSuchKey" | "BundleKeyNotFound" => Outcome::Done,
         "AccessDenied" | "InvalidAccessKeyId" => Outcome::Rejected,

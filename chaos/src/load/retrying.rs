@@ -13,7 +13,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Availability and latency as observed by retrying clients.
 #[derive(Clone, Debug, Default)]
-pub struct ClientStats {
+pub struct RetryingClientStats {
     /// Number of requests, excluding retries.
     pub request_count: u64,
     pub retry_count: u64,
@@ -23,7 +23,7 @@ pub struct ClientStats {
     pub failure_messages: Vec<String>,
 }
 
-impl ClientStats {
+impl RetryingClientStats {
     pub fn merge(mut self, other: Self) -> Self {
         self.request_count += other.request_count;
         self.retry_count += other.retry_count;
@@ -35,28 +35,31 @@ impl ClientStats {
 
 /// Sends random requests until `stop_signal` is set. Retries each request until it succeeds or
 /// `RETRY_TIMEOUT` expires.
-pub async fn run(mut worker: WorkloadClient, stop_signal: watch::Receiver<bool>) -> ClientStats {
-    let mut stats = ClientStats::default();
+pub async fn run_retrying_client(
+    mut client: WorkloadClient,
+    stop_signal: watch::Receiver<bool>,
+) -> RetryingClientStats {
+    let mut stats = RetryingClientStats::default();
     while !*stop_signal.borrow() {
-        let (key, mut action) = worker.next_request();
+        let (key, mut action) = client.choose_request();
         let started_at = Instant::now();
         while let Outcome::Failed(reason) | Outcome::Unknown(reason) =
-            worker.perform_and_record(&key, action.clone()).await
+            client.perform_and_record(&key, action.clone()).await
         {
             if started_at.elapsed() >= RETRY_TIMEOUT {
-                let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
-                stats
-                    .failure_messages
-                    .push(format!("{kind} {key} via endpoint {endpoint}: {reason}"));
+                let (action_name, endpoint_name) = (action.kind_name(), &client.endpoint.name);
+                stats.failure_messages.push(format!(
+                    "{action_name} {key} via endpoint {endpoint_name}: {reason}"
+                ));
                 break;
             }
             stats.retry_count += 1;
-            action = worker.retry_action(action);
+            action = client.action_for_retry(action);
             sleep(RETRY_DELAY).await;
         }
         stats.request_count += 1;
         stats.max_latency = stats.max_latency.max(started_at.elapsed());
-        worker.pause().await;
+        client.pause_between_operations().await;
     }
     stats
 }
@@ -67,16 +70,16 @@ mod tests {
 
     #[test]
     fn merge_keeps_max_latency_and_all_failures() {
-        let first_stats = ClientStats {
+        let first_stats = RetryingClientStats {
             request_count: 3,
             retry_count: 1,
             max_latency: Duration::from_secs(2),
             failure_messages: vec!["a".to_owned()],
         };
-        let second_stats = ClientStats {
+        let second_stats = RetryingClientStats {
             request_count: 4,
             max_latency: Duration::from_secs(1),
-            ..ClientStats::default()
+            ..RetryingClientStats::default()
         };
         let merged_stats = first_stats.merge(second_stats);
         assert_eq!(

@@ -60,7 +60,7 @@ impl VersionRegistry {
 
     /// Returns the versions of `key` whose ids are known, in the order in which the ids were
     /// recorded.
-    pub fn version_ids(&self, key: &str) -> Vec<(Value, String)> {
+    pub fn versions_with_ids(&self, key: &str) -> Vec<(Value, String)> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state
             .version_ids_by_key
@@ -83,11 +83,13 @@ impl VersionRegistry {
     pub fn identify_version(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state.key_and_value_by_etag.get(&etag.to_string()) {
-            Some((stored_key, value)) if stored_key == key && value.bytes() == size => Ok(*value),
+            Some((stored_key, value)) if stored_key == key && value.object_bytes() == size => {
+                Ok(*value)
+            }
             Some((stored_key, value)) => Err(format!(
                 "the read of {key} returned ETag {etag} ({size} bytes), but that ETag was written \
                  to {stored_key} with {} bytes",
-                value.bytes()
+                value.object_bytes()
             )),
             None => Err(format!(
                 "the read returned ETag {etag} ({size} bytes), which matches no write"

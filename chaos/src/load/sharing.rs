@@ -31,7 +31,7 @@ const ADMIN_CLIENT_ID: u16 = 3100;
 const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
 /// Runs the workload until `deadline`, with one visitor client per gateway.
-pub async fn run(
+pub async fn run_bucket_policy_workload(
     metadata: Metadata,
     gateway_addresses: Vec<String>,
     recorder: HistoryRecorder,
@@ -43,17 +43,18 @@ pub async fn run(
     let rng_for_client = |client_offset: u16| {
         StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID + client_offset) << 40)
     };
-    let visitor_clients = (1..)
-        .zip(&gateway_addresses)
-        .map(|(gateway_number, address)| {
-            let visitor = VisitorClient {
-                gateway_number,
-                gateway_address: address,
-                recorder: &recorder,
-                rng: rng_for_client(gateway_number),
-            };
-            visitor.run(&current_bucket_number, deadline)
-        });
+    let visitor_client_futures =
+        (1..)
+            .zip(&gateway_addresses)
+            .map(|(gateway_number, gateway_address)| {
+                let visitor = VisitorClient {
+                    gateway_number,
+                    gateway_address,
+                    recorder: &recorder,
+                    rng: rng_for_client(gateway_number),
+                };
+                visitor.run(&current_bucket_number, deadline)
+            });
     let admin = AdminClient {
         metadata,
         gateway_addresses: &gateway_addresses,
@@ -62,7 +63,7 @@ pub async fn run(
     };
     tokio::join!(
         admin.run(&current_bucket_number, deadline),
-        join_all(visitor_clients)
+        join_all(visitor_client_futures)
     );
 }
 
@@ -74,7 +75,7 @@ fn bucket_name(bucket_number: u32) -> String {
     format!("{BUCKET}-shared-{bucket_number}")
 }
 
-fn s3_client(
+fn create_s3_client(
     address: &str,
     bucket_number: u32,
     (access_key, secret_key): (&str, &str),
@@ -99,13 +100,13 @@ pub fn build_policy(
     allowed_operations: &[VisitorOperation],
     use_deny_statements: bool,
 ) -> Option<String> {
-    let build_statement = |effect: &str, (s3_action, resource): (&str, &str)| {
+    let build_statement = |effect: &str, (s3_action, key_prefix): (&str, &str)| {
         format!(
-            r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{s3_action}","Resource":"arn:aws:s3:::{bucket}/{resource}*"}}"#,
+            r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{s3_action}","Resource":"arn:aws:s3:::{bucket}/{key_prefix}*"}}"#,
             VISITOR_CREDENTIALS.0
         )
     };
-    let action_and_resource = |operation: &VisitorOperation| match operation {
+    let action_and_key_prefix = |operation: &VisitorOperation| match operation {
         VisitorOperation::Read(prefix) => ("s3:GetObject", format!("{prefix}/")),
         VisitorOperation::Write(prefix) => ("s3:PutObject", format!("{prefix}/")),
     };
@@ -113,17 +114,17 @@ pub fn build_policy(
         let denied_actions = VisitorOperation::ALL
             .iter()
             .filter(|operation| !allowed_operations.contains(operation))
-            .map(action_and_resource);
-        let deny_statements =
-            denied_actions.map(|(action, resource)| build_statement("Deny", (action, &resource)));
+            .map(action_and_key_prefix);
+        let deny_statements = denied_actions
+            .map(|(action, key_prefix)| build_statement("Deny", (action, &key_prefix)));
         deny_statements
             .chain([build_statement("Allow", ("s3:*Object", ""))])
             .collect()
     } else {
         allowed_operations
             .iter()
-            .map(action_and_resource)
-            .map(|(action, resource)| build_statement("Allow", (action, &resource)))
+            .map(action_and_key_prefix)
+            .map(|(action, key_prefix)| build_statement("Allow", (action, &key_prefix)))
             .collect()
     };
     (!statements.is_empty()).then(|| {
@@ -203,7 +204,7 @@ impl AdminClient<'_> {
     /// The objects must exist, because the visitor has no list permission. S3 would return
     /// `AccessDenied` for a missing key, even if the policy allowed the GET.
     async fn create_bucket_with_objects(&mut self, bucket_number: u32) -> bool {
-        let Some(s3) = s3_client(
+        let Some(s3) = create_s3_client(
             self.random_gateway_address(),
             bucket_number,
             ROOT_CREDENTIALS,
@@ -232,7 +233,7 @@ impl AdminClient<'_> {
             &allowed_operations,
             self.random.random_bool(0.3),
         );
-        let Some(s3) = s3_client(
+        let Some(s3) = create_s3_client(
             self.random_gateway_address(),
             bucket_number,
             ROOT_CREDENTIALS,
@@ -245,14 +246,14 @@ impl AdminClient<'_> {
             "DELETE"
         };
         let start_us = self.journal.now_us();
-        let request = s3.ask(
+        let request_future = s3.ask(
             method,
             None,
             &[("policy", "")],
             &[],
             policy_text.unwrap_or_default(),
         );
-        let outcome = match timeout(REQUEST_TIMEOUT, request).await {
+        let outcome = match timeout(REQUEST_TIMEOUT, request_future).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => Outcome::Unknown(error.to_string()),
             Err(_) => Outcome::Unknown("the bucket policy change timed out".to_owned()),
@@ -289,15 +290,16 @@ impl VisitorClient<'_> {
             let operation =
                 VisitorOperation::ALL[self.rng.random_range(0..VisitorOperation::ALL.len())];
             let bucket_number = current_bucket_number.load(Ordering::Relaxed);
-            if let Some(s3) = s3_client(self.gateway_address, bucket_number, VISITOR_CREDENTIALS)
-                .filter(|_| bucket_number > 0)
+            if let Some(s3) =
+                create_s3_client(self.gateway_address, bucket_number, VISITOR_CREDENTIALS)
+                    .filter(|_| bucket_number > 0)
             {
-                self.attempt_operation(&s3, operation).await;
+                self.attempt_and_record_operation(&s3, operation).await;
             }
         }
     }
 
-    async fn attempt_operation(&self, s3: &S3, operation: VisitorOperation) {
+    async fn attempt_and_record_operation(&self, s3: &S3, operation: VisitorOperation) {
         let (method, key) = match operation {
             VisitorOperation::Read(prefix) => ("GET", object_key(prefix)),
             VisitorOperation::Write(prefix) => ("PUT", object_key(prefix)),
@@ -310,7 +312,7 @@ impl VisitorClient<'_> {
         .await
         {
             Ok(Ok(_)) => Outcome::Done,
-            Ok(Err(error)) => classify_error(&error),
+            Ok(Err(error)) => classify_visitor_error(&error),
             Err(_) => Outcome::Failed("the visitor's request timed out".to_owned()),
         };
         self.recorder.add(Record {
@@ -325,7 +327,7 @@ impl VisitorClient<'_> {
     }
 }
 
-fn classify_error(error: &ClientError) -> Outcome {
+fn classify_visitor_error(error: &ClientError) -> Outcome {
     match error_code(error) {
         "AccessDenied" => Outcome::Rejected,
         _ => Outcome::Failed(error.to_string()),
@@ -336,7 +338,8 @@ fn classify_error(error: &ClientError) -> Outcome {
 mod tests {
     use super::*;
     use tenfour_access::{
-        ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
+        ApplicablePolicies, ConditionContext, NamedPolicy, Policy, Principal, PrincipalKind,
+        Request, authorize_request,
     };
 
     #[test]
@@ -346,10 +349,12 @@ mod tests {
             arn: "arn:aws:iam::000000000000:user/visitor".to_owned(),
             ..Principal::anonymous()
         };
-        for (mask, use_deny_statements) in (0..16).flat_map(|mask| [(mask, false), (mask, true)]) {
+        for (allowed_mask, use_deny_statements) in
+            (0..16).flat_map(|mask| [(mask, false), (mask, true)])
+        {
             let allowed_operations: Vec<VisitorOperation> = (0..)
                 .zip(VisitorOperation::ALL)
-                .filter(|(bit, _)| mask >> bit & 1 == 1)
+                .filter(|(bit, _)| allowed_mask >> bit & 1 == 1)
                 .map(|(_, operation)| operation)
                 .collect();
             let policy = build_policy("b", &allowed_operations, use_deny_statements).map(|text| {
@@ -369,14 +374,14 @@ mod tests {
                     principal: &visitor,
                     action,
                     resource: &resource,
-                    context: &Context::default(),
+                    context: &ConditionContext::default(),
                 };
                 let policies = ApplicablePolicies {
                     resource_policy: policy.as_ref(),
                     ..ApplicablePolicies::default()
                 };
                 assert_eq!(
-                    decide(&policies, &request).is_allowed,
+                    authorize_request(&policies, &request).is_allowed,
                     allowed_operations.contains(&operation),
                     "{allowed_operations:?} {use_deny_statements} {operation:?}"
                 );

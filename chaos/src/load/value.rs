@@ -45,17 +45,17 @@ impl Value {
         Self(value.0 - OBJECT_BYTES_MIN)
     }
 
-    pub fn is_marker(self) -> bool {
-        self.bytes() == 0
+    pub fn is_delete_marker(self) -> bool {
+        self.object_bytes() == 0
     }
 
-    pub fn bytes(self) -> u64 {
+    pub fn object_bytes(self) -> u64 {
         self.0 % (1 << LENGTH_BITS)
     }
 
     /// Returns the generator of the value's content.
     pub fn pattern(self) -> Pattern {
-        Pattern::new(self.0, self.bytes())
+        Pattern::new(self.0, self.object_bytes())
     }
 
     /// Returns the ETag of a single-part upload, without quotes.
@@ -75,10 +75,10 @@ impl Value {
         let parts = part_starts
             .zip(part_end_offsets)
             .map(|(start, end)| content.get(start..*end).unwrap_or_default());
-        let digests: Vec<u8> = parts.flat_map(Md5::digest).collect();
+        let part_digests: Vec<u8> = parts.flat_map(Md5::digest).collect();
         format!(
             "{}-{}",
-            to_hex(&Md5::digest(&digests)),
+            to_hex(&Md5::digest(&part_digests)),
             part_end_offsets.len()
         )
     }
@@ -96,9 +96,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_embeds_number_and_etag_is_md5() {
+    fn content_embeds_value_and_etag_is_md5() {
         let value = Value::new(3, 9, 8);
-        assert_eq!(value.bytes(), 8);
+        assert_eq!(value.object_bytes(), 8);
         assert_eq!(value.pattern().to_bytes(), value.0.to_le_bytes().as_slice());
         assert_ne!(value, Value::new(3, 10, 8));
         assert_ne!(value, Value::new(4, 9, 8));
@@ -108,7 +108,11 @@ mod tests {
             to_hex(&Md5::digest(larger_value.pattern().to_bytes()))
         );
         assert!(larger_value.multipart_etag(&[2500, 5000]).ends_with("-2"));
-        let marker = Value::delete_marker(3, 9);
-        assert!(marker.is_marker() && !value.is_marker() && marker != Value::delete_marker(3, 10));
+        let delete_marker = Value::delete_marker(3, 9);
+        assert!(
+            delete_marker.is_delete_marker()
+                && !value.is_delete_marker()
+                && delete_marker != Value::delete_marker(3, 10)
+        );
     }
 }

@@ -13,7 +13,7 @@ use anyhow::{Result, bail};
 use tenfour_client::native::parse_etag;
 use tenfour_client::{Answer, ClientError, S3};
 
-const BUCKET: &str = "chaos-versions";
+const VERSIONED_BUCKET: &str = "chaos-versions";
 /// Number of keys without Object Lock, whose versions can therefore be deleted.
 pub const UNLOCKED_KEY_COUNT: u32 = 4;
 /// Keys whose versions are protected by Object Lock, one key for each kind of lock.
@@ -23,7 +23,7 @@ pub const LOCKED_KEYS: [(&str, ObjectLockKind); 3] = [
     ("compliant/0", ObjectLockKind::Compliance),
 ];
 /// A retention date that no run will reach.
-const RETAINED_UNTIL: &str = "2099-01-01T00:00:00Z";
+const RETAIN_UNTIL_DATE: &str = "2099-01-01T00:00:00Z";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ObjectLockKind {
@@ -35,7 +35,7 @@ pub enum ObjectLockKind {
 }
 
 /// Returns the lock applied to all versions of `key`, if any.
-pub fn lock_for_key(key: &str) -> Option<ObjectLockKind> {
+pub fn lock_kind_for_key(key: &str) -> Option<ObjectLockKind> {
     LOCKED_KEYS
         .iter()
         .find(|(locked_key, _)| *locked_key == key)
@@ -53,7 +53,7 @@ pub fn keys() -> Vec<String> {
 
 /// Whether a key in the history belongs to the versioned bucket.
 pub fn is_versioned_key(key: &str) -> bool {
-    key.starts_with("version/") || lock_for_key(key).is_some()
+    key.starts_with("version/") || lock_kind_for_key(key).is_some()
 }
 
 /// A client of the versioned bucket.
@@ -67,14 +67,14 @@ impl VersionedBucketClient {
     /// Returns `None` if `address` is not an HTTP address.
     pub fn new(address: &str, version_registry: VersionRegistry) -> Option<Self> {
         Some(Self {
-            s3: new_client(address).ok()?,
+            s3: create_s3_client(address).ok()?,
             version_registry,
         })
     }
 
     /// Creates the bucket through the gateway at `address`.
     pub async fn create(address: &str) -> Result<()> {
-        let s3 = new_client(address)?;
+        let s3 = create_s3_client(address)?;
         match s3
             .ask(
                 "PUT",
@@ -106,16 +106,16 @@ impl VersionedBucketClient {
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
         self.version_registry.register(key, value, etag.clone());
-        let lock_headers: &[(&str, &str)] = match lock_for_key(key) {
+        let lock_headers: &[(&str, &str)] = match lock_kind_for_key(key) {
             None => &[],
             Some(ObjectLockKind::LegalHold) => &[("x-amz-object-lock-legal-hold", "ON")],
             Some(ObjectLockKind::Governance) => &[
                 ("x-amz-object-lock-mode", "GOVERNANCE"),
-                ("x-amz-object-lock-retain-until-date", RETAINED_UNTIL),
+                ("x-amz-object-lock-retain-until-date", RETAIN_UNTIL_DATE),
             ],
             Some(ObjectLockKind::Compliance) => &[
                 ("x-amz-object-lock-mode", "COMPLIANCE"),
-                ("x-amz-object-lock-retain-until-date", RETAINED_UNTIL),
+                ("x-amz-object-lock-retain-until-date", RETAIN_UNTIL_DATE),
             ],
         };
         let expected_etag = match condition {
@@ -187,7 +187,8 @@ impl VersionedBucketClient {
     }
 
     async fn read_and_verify(&self, method: &str, key: &str, version: Option<Value>) -> Outcome {
-        let requested_version_id = match version.map(|version| self.version_id_for(key, version)) {
+        let requested_version_id = match version.map(|version| self.known_version_id(key, version))
+        {
             Some(None) => {
                 return Outcome::Failed(
                     "the request was not sent because the version's id is not known".to_owned(),
@@ -216,7 +217,7 @@ impl VersionedBucketClient {
         };
         let observed_version = self.version_registry.identify_version(key, etag, size).and_then(|observed_version| {
             self.version_registry.record_version_id(key, observed_version, version_id)?;
-            let is_intact = observed_version.bytes() == response.body.len() as u64
+            let is_intact = observed_version.object_bytes() == response.body.len() as u64
                 && observed_version.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
                 return Err(format!(
@@ -236,9 +237,9 @@ impl VersionedBucketClient {
         })
     }
 
-    fn version_id_for(&self, key: &str, version: Value) -> Option<String> {
+    fn known_version_id(&self, key: &str, version: Value) -> Option<String> {
         self.version_registry
-            .version_ids(key)
+            .versions_with_ids(key)
             .into_iter()
             .find(|(known_version, _)| *known_version == version)
             .map(|(_, id)| id)
@@ -251,7 +252,7 @@ impl VersionedBucketClient {
         version: Value,
         bypass_governance: bool,
     ) -> Outcome {
-        let Some(version_id) = self.version_id_for(key, version) else {
+        let Some(version_id) = self.known_version_id(key, version) else {
             return Outcome::Failed(
                 "the request was not sent because the version's id is not known".to_owned(),
             );
@@ -290,13 +291,13 @@ impl VersionedBucketClient {
         };
         let entries = listing_pages
             .iter()
-            .flat_map(|page| xml_elements(page, "Contents"));
-        let parse_object = |entry: &str| {
-            self.parse_entry(entry)
+            .flat_map(|page| all_element_contents(page, "Contents"));
+        let parse_key_and_value = |entry: &str| {
+            self.parse_listing_entry(entry)
                 .map(|(key, value)| (key.to_owned(), value))
         };
         entries
-            .map(parse_object)
+            .map(parse_key_and_value)
             .collect::<Result<_, _>>()
             .map_or_else(Outcome::Wrong, Outcome::Listed)
     }
@@ -314,38 +315,39 @@ impl VersionedBucketClient {
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let entries = pages.iter().flat_map(|page| {
-            let versions = xml_elements(page, "Version")
+            let versions = all_element_contents(page, "Version")
                 .into_iter()
                 .map(|entry| (entry, false));
             versions.chain(
-                xml_elements(page, "DeleteMarker")
+                all_element_contents(page, "DeleteMarker")
                     .into_iter()
                     .map(|entry| (entry, true)),
             )
         });
         let parse_version = |(entry, is_delete_marker)| {
-            let version_id =
-                xml_text(entry, "VersionId").ok_or("a version listing entry has no VersionId")?;
+            let version_id = first_element_text(entry, "VersionId")
+                .ok_or("a version listing entry has no VersionId")?;
             let (key, version) = if is_delete_marker {
-                let key = xml_text(entry, "Key").ok_or("a listed delete marker has no Key")?;
+                let key =
+                    first_element_text(entry, "Key").ok_or("a listed delete marker has no Key")?;
                 let known_delete_marker = self
                     .version_registry
-                    .version_ids(key)
+                    .versions_with_ids(key)
                     .into_iter()
                     .find(|(_, candidate_id)| candidate_id == version_id);
                 (
                     key,
                     known_delete_marker
-                        .map(|(marker, _)| marker)
+                        .map(|(delete_marker, _)| delete_marker)
                         .unwrap_or_default(),
                 )
             } else {
-                let (key, version) = self.parse_entry(entry)?;
+                let (key, version) = self.parse_listing_entry(entry)?;
                 self.version_registry
                     .record_version_id(key, version, version_id)?;
                 (key, version)
             };
-            let is_latest = xml_text(entry, "IsLatest") == Some("true");
+            let is_latest = first_element_text(entry, "IsLatest") == Some("true");
             Ok::<_, String>(ListedVersion {
                 key: key.to_owned(),
                 version,
@@ -360,10 +362,10 @@ impl VersionedBucketClient {
 
     /// Parses one object or version entry of a listing. Returns its key, and the `Value` that its
     /// ETag identifies.
-    fn parse_entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
-        let key = xml_text(entry, "Key").ok_or("a listed object has no Key")?;
-        let etag = xml_text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
-        let size = xml_text(entry, "Size").and_then(|size| size.parse().ok());
+    fn parse_listing_entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
+        let key = first_element_text(entry, "Key").ok_or("a listed object has no Key")?;
+        let etag = first_element_text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
+        let size = first_element_text(entry, "Size").and_then(|size| size.parse().ok());
         let (Some(etag), Some(size)) = (etag.as_deref().and_then(parse_etag), size) else {
             return Err(format!("the listing entry for {key} has no ETag or Size"));
         };
@@ -384,17 +386,17 @@ impl VersionedBucketClient {
         let mut pages: Vec<String> = Vec::new();
         loop {
             let mut query = query.to_vec();
-            let last_page = pages.last().map(String::as_str).unwrap_or_default();
+            let previous_page = pages.last().map(String::as_str).unwrap_or_default();
             query.extend(
                 pagination_params
                     .iter()
                     .filter_map(|(element_name, parameter)| {
-                        Some((*parameter, xml_text(last_page, element_name)?))
+                        Some((*parameter, first_element_text(previous_page, element_name)?))
                     }),
             );
             let response = self.s3.ask("GET", None, &query, &[], no_body()).await?;
             let page = String::from_utf8_lossy(&response.body).into_owned();
-            let is_last_page = xml_text(&page, "IsTruncated") != Some("true");
+            let is_last_page = first_element_text(&page, "IsTruncated") != Some("true");
             pages.push(page);
             if is_last_page {
                 return Ok(pages);
@@ -405,11 +407,11 @@ impl VersionedBucketClient {
 
 const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
-fn new_client(address: &str) -> Result<S3, ClientError> {
+fn create_s3_client(address: &str) -> Result<S3, ClientError> {
     S3::new(
         address,
         "us-east-1",
-        BUCKET,
+        VERSIONED_BUCKET,
         ROOT_CREDENTIALS.0,
         ROOT_CREDENTIALS.1,
     )
@@ -420,14 +422,14 @@ fn no_body() -> String {
 }
 
 /// Returns the text of the first element with this name. The workload's keys need no unescaping.
-fn xml_text<'a>(xml: &'a str, element_name: &str) -> Option<&'a str> {
+fn first_element_text<'a>(xml: &'a str, element_name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{element_name}>"))?;
     rest.split_once(&format!("</{element_name}>"))
         .map(|(text, _)| text)
 }
 
 /// Returns the content of every element with this name.
-fn xml_elements<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
+fn all_element_contents<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
     let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
     xml.split(&start_tag)
         .skip(1)
@@ -438,7 +440,9 @@ fn xml_elements<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
 /// Returns the S3 error code, or an empty string if there is none.
 pub(super) fn error_code(error: &ClientError) -> &str {
     match error {
-        ClientError::Status { text: body, .. } => xml_text(body, "Code").unwrap_or_default(),
+        ClientError::Status { text: body, .. } => {
+            first_element_text(body, "Code").unwrap_or_default()
+        }
         _ => "",
     }
 }
@@ -460,19 +464,19 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
     }
 }
 
-/// Classifies a read error by its HTTP status. `version` is the requested version, if any. A 404
+/// Classifies a read error by its HTTP status. `requested_version` is the requested version, if any. A 404
 /// may lack an S3 error code, because HEAD responses have no body.
-fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
+fn classify_read_error(error: &ClientError, requested_version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),
         _ => 0,
     };
-    match (status, version) {
+    match (status, requested_version) {
         (404, None) if matches!(error_code(error), "" | "NoSuchKey") => Outcome::Observed(None),
         (404, Some(_)) if matches!(error_code(error), "" | "NoSuchVersion") => {
             Outcome::Observed(None)
         }
-        (405, Some(version)) if version.is_marker() => Outcome::Observed(Some(version)),
+        (405, Some(version)) if version.is_delete_marker() => Outcome::Observed(Some(version)),
         (405, _) => Outcome::Wrong(
             "the response reports a delete marker for a version that is not a delete marker"
                 .to_owned(),

@@ -95,7 +95,7 @@ pub struct WorkloadClient {
     batch_endpoint: Endpoint,
     rng: StdRng,
     last_sequence_number: u32,
-    last_seen_values: HashMap<String, Value>,
+    last_seen_value_by_key: HashMap<String, Value>,
     object_bytes_max: u64,
 }
 
@@ -109,7 +109,7 @@ impl WorkloadClient {
             recorder,
             rng,
             last_sequence_number: 0,
-            last_seen_values: HashMap::new(),
+            last_seen_value_by_key: HashMap::new(),
             object_bytes_max: OBJECT_BYTES_MAX,
         }
     }
@@ -135,16 +135,16 @@ impl WorkloadClient {
                 0 => self.perform_put_batch().await,
                 1 | 2 => self.perform_get_batch().await,
                 _ => {
-                    let (key, action) = self.next_request();
+                    let (key, action) = self.choose_request();
                     self.perform_and_record(&key, action).await;
                 }
             }
-            self.pause().await;
+            self.pause_between_operations().await;
         }
     }
 
     /// Chooses the next key and action.
-    pub(super) fn next_request(&mut self) -> (String, Action) {
+    pub(super) fn choose_request(&mut self) -> (String, Action) {
         let is_versioned_request =
             self.endpoint.versioned_bucket.is_some() && self.rng.random_ratio(1, 3);
         if is_versioned_request {
@@ -156,14 +156,14 @@ impl WorkloadClient {
 
     /// Returns the action to use for a retry. If the action adds an object version or a delete
     /// marker, the retry gets a new `Value`. The history then shows which attempt took effect.
-    pub(super) fn retry_action(&mut self, action: Action) -> Action {
+    pub(super) fn action_for_retry(&mut self, action: Action) -> Action {
         match action {
             Action::Put {
                 value,
                 condition,
                 parts,
             } => Action::Put {
-                value: self.next_value(value.bytes()),
+                value: self.next_value(value.object_bytes()),
                 condition,
                 parts,
             },
@@ -173,7 +173,7 @@ impl WorkloadClient {
     }
 
     /// Sleeps for a random time between operations.
-    pub(super) async fn pause(&mut self) {
+    pub(super) async fn pause_between_operations(&mut self) {
         sleep(Duration::from_millis(
             self.rng.random_range(OPERATION_PAUSE_RANGE_MS),
         ))
@@ -201,7 +201,7 @@ impl WorkloadClient {
             42..64 => put_action(self.random_value(), Condition::None),
             64..73 => put_action(self.random_value(), Condition::Absent),
             73..83 => {
-                let last_value = self.last_seen_values.get(&key).copied();
+                let last_value = self.last_seen_value_by_key.get(&key).copied();
                 put_action(
                     self.random_value(),
                     last_value.map_or(Condition::None, Condition::Is),
@@ -263,7 +263,7 @@ impl WorkloadClient {
             return ((*key).to_owned(), self.choose_locked_key_action(key));
         }
         let key = format!("version/{}", self.rng.random_range(0..UNLOCKED_KEY_COUNT));
-        let last_value = self.last_seen_values.get(&key).copied();
+        let last_value = self.last_seen_value_by_key.get(&key).copied();
         let action = match self.rng.random_range(0..100) {
             0..18 => self.put_version_action(Condition::None),
             18..22 => self.put_version_action(Condition::Absent),
@@ -326,16 +326,16 @@ impl WorkloadClient {
     /// Picks one of the key's versions whose S3 version id is known, with a bias towards the
     /// newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
-        let version_ids = self.endpoint.version_registry.version_ids(key);
+        let versions_with_ids = self.endpoint.version_registry.versions_with_ids(key);
         let index_from_newest = if self.rng.random() {
             0
         } else {
             self.rng.random_range(0..RECENT_VERSION_COUNT)
         };
-        version_ids
+        versions_with_ids
             .iter()
             .rev()
-            .nth(index_from_newest.min(version_ids.len().saturating_sub(1)))
+            .nth(index_from_newest.min(versions_with_ids.len().saturating_sub(1)))
             .map(|(version, _)| *version)
     }
 
@@ -371,12 +371,12 @@ impl WorkloadClient {
     /// has seen none, returns a range that fits any object.
     fn random_read_range(&mut self, key: &str) -> Range {
         let default_range = Range::From(0, Some(self.rng.random_range(1..OBJECT_BYTES_MIN)));
-        match self.last_seen_values.get(key) {
+        match self.last_seen_value_by_key.get(key) {
             Some(last_value) => {
-                let start = self.rng.random_range(0..last_value.bytes());
+                let start = self.rng.random_range(0..last_value.object_bytes());
                 Range::From(
                     start,
-                    Some(self.rng.random_range(start..last_value.bytes()) + 1),
+                    Some(self.rng.random_range(start..last_value.object_bytes()) + 1),
                 )
             }
             None => default_range,
@@ -393,7 +393,7 @@ impl WorkloadClient {
             if is_versioned_key(key) || matches!(action, Action::ListLatest | Action::ListVersions)
             {
                 return match &endpoint.versioned_bucket {
-                    Some(bucket) => perform_versioned(bucket, key, &action).await,
+                    Some(bucket) => perform_in_versioned_bucket(bucket, key, &action).await,
                     None => Outcome::Failed("this endpoint has no versioned bucket".to_owned()),
                 };
             }
@@ -432,7 +432,7 @@ impl WorkloadClient {
         self.record_operation(key, action, start_us, outcome)
     }
 
-    /// Adds an operation that has just ended to the history, and updates `last_seen_values`.
+    /// Adds an operation that has just ended to the history, and updates `last_seen_value_by_key`.
     /// Returns `outcome`.
     fn record_operation(
         &mut self,
@@ -443,9 +443,9 @@ impl WorkloadClient {
     ) -> Outcome {
         match (&outcome, &action) {
             (Outcome::Observed(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
-                if !value.is_marker() =>
+                if !value.is_delete_marker() =>
             {
-                self.last_seen_values.insert(key.to_owned(), *value);
+                self.last_seen_value_by_key.insert(key.to_owned(), *value);
             }
             _ => {}
         }
@@ -463,12 +463,16 @@ impl WorkloadClient {
     }
 }
 
-async fn perform_versioned(bucket: &VersionedBucketClient, key: &str, action: &Action) -> Outcome {
+async fn perform_in_versioned_bucket(
+    bucket: &VersionedBucketClient,
+    key: &str,
+    action: &Action,
+) -> Outcome {
     match *action {
         Action::Put {
             value, condition, ..
         } => bucket.put(key, value, condition).await,
-        Action::Mark(marker) => bucket.put_delete_marker(key, marker).await,
+        Action::Mark(delete_marker) => bucket.put_delete_marker(key, delete_marker).await,
         Action::Get | Action::GetRange => bucket.get(key, None).await,
         Action::Head => bucket.head(key, None).await,
         Action::GetVersion(version) => bucket.get(key, Some(version)).await,

@@ -18,12 +18,12 @@ use crate::checks::{self, Violation, availability, replicas};
 use crate::cluster::{Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket};
 use crate::load::endpoint::BUCKET;
 use crate::load::history::save;
-use crate::load::retrying::{self, ClientStats};
+use crate::load::retrying::{self, RetryingClientStats};
 use crate::load::sent::VersionRegistry;
 use crate::load::versioned::VersionedBucketClient;
 use crate::load::workload::{HistoryRecorder, WorkloadClient};
 use crate::resources;
-use crate::run::{keep_temp_dir, open_endpoints, remove_cluster_data, resolve_binary};
+use crate::run::{find_or_build_binary, keep_temp_dir, open_endpoints, remove_cluster_data};
 use anyhow::{Context, Result, bail};
 use objects::SyntheticObjects;
 use progress::SplitProgress;
@@ -75,7 +75,7 @@ pub struct SplitArguments {
 /// Measurements and violations of a split run.
 struct SplitReport {
     progress: SplitProgress,
-    client_stats: ClientStats,
+    client_stats: RetryingClientStats,
     object_counts_by_group: BTreeMap<MetaGroupId, u64>,
     /// Disk usage of the largest replica directory at the end of the run.
     final_disk_bytes: u64,
@@ -86,12 +86,12 @@ struct SplitReport {
 /// violations.
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
-        tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+        tenfour_binary: find_or_build_binary(arguments.tenfour.as_deref())?,
         node_count: NODE_AND_GATEWAY_COUNTS.0,
         gateway_count: NODE_AND_GATEWAY_COUNTS.1,
         is_isolated: false,
         is_cache_enabled: true,
-        lifecycle_day: None,
+        lifecycle_day_length: None,
         should_encrypt_objects: false,
         backup_interval: BACKUP_INTERVAL,
         is_wire_encryption_disabled: false,
@@ -101,16 +101,16 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let temp_dir = tempfile::Builder::new()
         .prefix("tenfour-split-")
         .tempdir_in(&parent_dir)?;
-    let dir = temp_dir.path().to_path_buf();
+    let run_dir = temp_dir.path().to_path_buf();
 
     let started_at = Instant::now();
     let group_id = OBJECT_GROUP_ID.0;
     println!(
         "storing {} objects in metadata group {group_id}, under {}",
         arguments.objects,
-        dir.display()
+        run_dir.display()
     );
-    let synthetic_objects = create_synthetic_objects(&dir, &options, arguments.objects).await?;
+    let synthetic_objects = create_synthetic_objects(&run_dir, &options, arguments.objects).await?;
     let fill_time = started_at.elapsed();
     println!(
         "stored the objects in {:.0} s; splitting the metadata group under load",
@@ -121,9 +121,9 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         HistoryRecorder::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
-    let mut cluster = Cluster::start(&dir, &options).await?;
-    let result = LocalSet::new()
-        .run_until(run_split(
+    let mut cluster = Cluster::start(&run_dir, &options).await?;
+    let split_result = LocalSet::new()
+        .run_until(split_and_verify(
             &cluster,
             &options.tenfour_binary,
             &arguments,
@@ -131,9 +131,9 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
             &recorder,
         ))
         .await;
-    save(&dir.join("history.jsonl"), &recorder.records())?;
+    save(&run_dir.join("history.jsonl"), &recorder.records())?;
     let stop_result = cluster.stop().await;
-    let report_result = result.map(|mut report| {
+    let report_result = split_result.map(|mut report| {
         if let Err(error) = stop_result {
             report
                 .violations
@@ -170,22 +170,23 @@ async fn create_synthetic_objects(
     let mut cluster = Cluster::start(dir, options).await?;
     let objects = SyntheticObjects::create(&cluster, object_count).await;
     cluster.stop().await?;
-    let (objects, data_dir) = (objects?, cluster.dir.clone());
-    let fill_task =
-        tokio::task::spawn_blocking(move || tables::fill(&data_dir, &objects).map(|()| objects));
+    let (objects, cluster_dir) = (objects?, cluster.dir.clone());
+    let fill_task = tokio::task::spawn_blocking(move || {
+        tables::fill_replica_tables(&cluster_dir, &objects).map(|()| objects)
+    });
     fill_task.await?
 }
 
 /// Splits the metadata group under load, and then checks the invariants.
-async fn run_split(
+async fn split_and_verify(
     cluster: &Cluster,
     tenfour_binary: &Path,
     arguments: &SplitArguments,
     objects: &SyntheticObjects,
     recorder: &HistoryRecorder,
 ) -> Result<SplitReport> {
-    let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
-    if let Err(error) = metadata
+    let metadata_client = connect(&read_local_cluster_section(&cluster.dir)?).await?;
+    if let Err(error) = metadata_client
         .cluster_command(ClusterCommand::EndLease {
             lease: objects.lease_id,
         })
@@ -208,13 +209,16 @@ async fn run_split(
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
     for (client_id, endpoint) in (0..).zip(client_endpoints) {
-        let worker = WorkloadClient::new(
+        let workload_client = WorkloadClient::new(
             client_id,
             endpoint.clone(),
             recorder.clone(),
             arguments.seed,
         );
-        client_tasks.spawn_local(retrying::run(worker, stop_receiver.clone()));
+        client_tasks.spawn_local(retrying::run_retrying_client(
+            workload_client,
+            stop_receiver.clone(),
+        ));
     }
     sleep(LOAD_TIME_AROUND_SPLIT).await;
     request_split(cluster, tenfour_binary).await?;
@@ -223,7 +227,7 @@ async fn run_split(
             * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
     let progress = SplitProgress::monitor_until_complete(
         cluster,
-        &metadata,
+        &metadata_client,
         recorder,
         arguments.kill_leader,
         timeout,
@@ -235,7 +239,7 @@ async fn run_split(
         .join_all()
         .await
         .into_iter()
-        .fold(ClientStats::default(), ClientStats::merge);
+        .fold(RetryingClientStats::default(), RetryingClientStats::merge);
     let progress = progress?;
     println!("  the split is complete; verifying the objects");
 
@@ -245,15 +249,16 @@ async fn run_split(
         .map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
     let mut violations: Vec<Violation> = request_violations.collect();
     violations.extend(
-        availability::read_all(&endpoints, recorder, arguments.seed)
+        availability::verify_all_data_readable(&endpoints, recorder, arguments.seed)
             .await
             .1,
     );
     let (object_counts_by_group, object_violations) =
-        verify::verify_objects_after_split(cluster, &metadata, objects).await?;
+        verify::verify_objects_after_split(cluster, &metadata_client, objects).await?;
     violations.extend(object_violations);
-    violations
-        .extend(replicas::compare_replica_states(&metadata, META_REPLICA_COUNT as usize).await);
+    violations.extend(
+        replicas::compare_replica_states(&metadata_client, META_REPLICA_COUNT as usize).await,
+    );
     violations.extend(resources::check_usage(
         &initial_usage,
         &resources::usage_by_process(cluster),

@@ -35,7 +35,7 @@ const FIRST_COMMAND_SEQUENCE: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
 pub(super) struct SyntheticObjects {
-    pub(super) bucket: BucketId,
+    pub(super) bucket_id: BucketId,
     pub(super) lease_id: LeaseId,
     pub(super) object_count: u64,
     /// One past the last object number.
@@ -69,24 +69,28 @@ impl SyntheticObjects {
             .first()
             .context("no gateway serves HTTP")?;
         create_bucket(http_endpoint, BUCKET).await?;
-        let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
+        let metadata_client = connect(&read_local_cluster_section(&cluster.dir)?).await?;
         // Disable automatic splitting. Otherwise the group would be split before the test requests
         // it, and split again while the test counts the objects.
-        if let Err(error) = metadata
-            .cluster_command(ClusterCommand::SetSplitThreshold { objects: Some(0) })
+        if let Err(error) = metadata_client
+            .cluster_command(ClusterCommand::SetSplitThreshold {
+                max_objects: Some(0),
+            })
             .await?
         {
             bail!("failed to disable automatic splitting: {error}");
         }
-        let config = metadata.refresh_config().await?;
+        let config = metadata_client.refresh_config().await?;
         let bucket = config
             .buckets
             .values()
             .find(|bucket| bucket.name.as_str() == BUCKET);
-        let lease = metadata.acquire_lease("loader of a metadata group").await?;
+        let lease = metadata_client
+            .acquire_lease("loader of a metadata group")
+            .await?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let mut objects = Self {
-            bucket: bucket.context("the split test's bucket does not exist")?.id,
+            bucket_id: bucket.context("the split test's bucket does not exist")?.id,
             lease_id: lease.id(),
             object_count,
             end_number: u64::MAX,
@@ -102,7 +106,7 @@ impl SyntheticObjects {
             .object_numbers()
             .next()
             .context("there are no objects to store")?;
-        if let Err(error) = metadata
+        if let Err(error) = metadata_client
             .commit(OBJECT_GROUP_ID, objects.put_command(first_number)?)
             .await?
         {
@@ -122,9 +126,9 @@ impl SyntheticObjects {
 
     /// Whether an object with this number exists.
     pub(super) fn contains(&self, object_number: u64) -> bool {
-        let slot = usize::from(key_slot(self.bucket, &object_key(object_number)));
+        let key_slot_index = usize::from(key_slot(self.bucket_id, &object_key(object_number)));
         object_number < self.end_number
-            && self.group_by_key_slot.get(slot) == Some(&OBJECT_GROUP_ID)
+            && self.group_by_key_slot.get(key_slot_index) == Some(&OBJECT_GROUP_ID)
     }
 
     /// Builds the command that a gateway would send to store an object.
@@ -134,7 +138,7 @@ impl SyntheticObjects {
             sequence: FIRST_COMMAND_SEQUENCE + object_number,
         };
         let header = |name: &str, value: String| (name.to_owned(), value);
-        let hash = object_number
+        let number_hash = object_number
             .wrapping_add(1)
             .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let manifest = Manifest {
@@ -150,13 +154,16 @@ impl SyntheticObjects {
                 // stripe's metadata.
                 header(
                     "x-amz-meta-origin",
-                    format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !object_number),
+                    format!(
+                        "{number_hash:016x}{:016x}",
+                        number_hash.rotate_left(29) ^ !object_number
+                    ),
                 ),
             ]),
             body: Body::Extents(Vec::new()),
         };
         let (bucket, key, precondition) = (
-            self.bucket,
+            self.bucket_id,
             ObjectKey::new(&object_key(object_number))?,
             Precondition::None,
         );
@@ -169,7 +176,7 @@ impl SyntheticObjects {
         };
         Ok(Envelope {
             id: command_id,
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command,
         })
     }
@@ -193,7 +200,7 @@ impl SyntheticObjects {
         };
         Envelope {
             id: command_id,
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command,
         }
     }

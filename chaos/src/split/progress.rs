@@ -49,7 +49,7 @@ impl SplitProgress {
     /// trimmed.
     pub(super) async fn monitor_until_complete(
         cluster: &Cluster,
-        metadata: &Metadata,
+        metadata_client: &Metadata,
         recorder: &HistoryRecorder,
         should_kill_leaders: bool,
         timeout: Duration,
@@ -57,19 +57,19 @@ impl SplitProgress {
         let (mut progress, started_at) = (Self::default(), Instant::now());
         let mut last_poll_at = started_at;
         loop {
-            let splits_result = splitting::fetch(metadata).await;
+            let splits_result = splitting::fetch_split_status(metadata_client).await;
             let now = Instant::now();
             let time_since_last_poll = now - std::mem::replace(&mut last_poll_at, now);
             progress.record_resource_usage(cluster);
-            let last_status = match splits_result.map(|splits| splits.current) {
+            let status_text = match splits_result.map(|splits| splits.current_split) {
                 Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
                     progress.add_phase_time(split.phase, time_since_last_poll);
                     if should_kill_leaders && progress.should_kill_leader(&split) {
                         // Errors are ignored: the group may have no leader at the moment.
-                        progress
-                            .leader_kills
-                            .extend(kill_leader(cluster, metadata, split.parent, recorder).await);
+                        progress.leader_kills.extend(
+                            kill_leader(cluster, metadata_client, split.parent, recorder).await,
+                        );
                     }
                     format!("{split:?}")
                 }
@@ -78,7 +78,7 @@ impl SplitProgress {
             };
             if started_at.elapsed() > timeout {
                 bail!(
-                    "the split did not complete within {} s: {last_status}",
+                    "the split did not complete within {} s: {status_text}",
                     timeout.as_secs()
                 );
             }
@@ -124,7 +124,7 @@ impl SplitProgress {
 
     fn record_resource_usage(&mut self, cluster: &Cluster) {
         let replica_processes = cluster
-            .pids()
+            .running_pids()
             .into_iter()
             .filter(|(name, _)| name.starts_with("meta"));
         let max_memory_kib = replica_processes
@@ -158,28 +158,28 @@ fn disk_usage_bytes(dir: &Path) -> u64 {
 
 async fn kill_leader(
     cluster: &Cluster,
-    metadata: &Metadata,
+    metadata_client: &Metadata,
     group_id: MetaGroupId,
     recorder: &HistoryRecorder,
 ) -> Result<InjectedFault> {
-    let leader_id = metadata
+    let leader_id = metadata_client
         .status()
         .await?
-        .leader(group_id)
+        .leader_id(group_id)
         .context("the group has no leader")?;
-    let victim = format!("meta-{leader_id}");
-    let pid = cluster.pids().get(&victim).copied();
+    let leader_process_name = format!("meta-{leader_id}");
+    let pid = cluster.running_pids().get(&leader_process_name).copied();
     let pid = pid.and_then(Pid::from_raw).with_context(|| {
         format!(
-            "cannot kill the leader: {victim}, one of {META_REPLICA_COUNT} replicas, is not running"
+            "cannot kill the leader: {leader_process_name}, one of {META_REPLICA_COUNT} replicas, is not running"
         )
     })?;
     kill_process(pid, Signal::KILL)?;
-    println!("  killed {victim}, the metadata group's leader");
+    println!("  killed {leader_process_name}, the metadata group's leader");
     let now_us = recorder.now_us();
     Ok(InjectedFault {
         kind: FaultKind::KillMeta,
-        victim,
+        victim: leader_process_name,
         at: now_us,
         until: now_us,
         note: String::new(),

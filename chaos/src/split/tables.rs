@@ -57,16 +57,16 @@ pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
 }
 
 /// Writes all objects to the metadata tables of a stopped cluster. Blocks the calling thread.
-pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()> {
+pub(super) fn fill_replica_tables(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()> {
     let mut remaining_replica_dirs = replica_dirs(cluster_dir);
-    let mut applied_indexes = Vec::new();
+    let mut applied_log_indexes = Vec::new();
     for replica_dir in &remaining_replica_dirs {
-        applied_indexes.push(ObjectGroup::open(replica_dir)?.last_applied_index());
+        applied_log_indexes.push(ObjectGroup::open(replica_dir)?.last_applied_index());
     }
     // Start from the replica with the highest applied index. It has every acknowledged command,
     // because the leader applies a command before acknowledging it.
     let source_replica_index = (0..remaining_replica_dirs.len())
-        .max_by_key(|index| applied_indexes.get(*index).copied())
+        .max_by_key(|index| applied_log_indexes.get(*index).copied())
         .context("the cluster has no metadata replicas")?;
     let source_replica_dir = remaining_replica_dirs.swap_remove(source_replica_index);
 
@@ -83,7 +83,7 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
             continue;
         }
         batch.push(objects.watermark_command(object_number));
-        group.apply(&batch)?;
+        group.apply_commands(&batch)?;
         let (count_before_batch, objects_per_progress_report) = (
             stored_count + 1 - batch.len() as u64,
             objects.object_count / PROGRESS_REPORT_COUNT,

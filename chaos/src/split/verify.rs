@@ -28,35 +28,35 @@ const OBJECT_NUMBERS_PER_PREFIX: u64 = 100;
 /// Returns the number of objects in each group, and any violations.
 pub(super) async fn verify_objects_after_split(
     cluster: &Cluster,
-    metadata: &Metadata,
+    metadata_client: &Metadata,
     objects: &SyntheticObjects,
 ) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
-    metadata.refresh_config().await?;
-    let group_ids = metadata.index_groups();
+    metadata_client.refresh_config().await?;
+    let group_ids = metadata_client.index_groups();
     let listings_future = futures::future::try_join_all(
         group_ids
             .iter()
-            .map(|group| count_listed_objects(metadata, *group, objects)),
+            .map(|group_id| count_listed_objects(metadata_client, *group_id, objects)),
     );
     let (mut total_listed, mut object_counts_by_group, mut violations) =
         (0, BTreeMap::new(), Vec::new());
-    for (group, (listed_count, misplaced_key)) in group_ids.iter().zip(listings_future.await?) {
-        let reported_count = query_object_count(metadata, *group, objects).await?;
+    for (group_id, (listed_count, misplaced_key)) in group_ids.iter().zip(listings_future.await?) {
+        let reported_count = query_usage_object_count(metadata_client, *group_id, objects).await?;
         if reported_count != listed_count {
             let text = format!(
-                "{group} lists {listed_count} synthetic objects, but its usage counter reports {reported_count}"
+                "{group_id} lists {listed_count} synthetic objects, but its usage counter reports {reported_count}"
             );
             violations.push(Violation::new("I2", text));
         }
         violations.extend(misplaced_key.map(|key| {
             Violation::new(
                 "I2",
-                format!("{group} lists {key}, which belongs to another metadata group"),
+                format!("{group_id} lists {key}, which belongs to another metadata group"),
             )
         }));
         total_listed += listed_count;
         if listed_count > 0 {
-            object_counts_by_group.insert(*group, listed_count);
+            object_counts_by_group.insert(*group_id, listed_count);
         }
     }
     if total_listed != objects.object_count {
@@ -76,22 +76,22 @@ pub(super) async fn verify_objects_after_split(
 /// This also detects duplicates: each key belongs to exactly one group, so a key that two groups
 /// list is misplaced in one of them.
 async fn count_listed_objects(
-    metadata: &Metadata,
+    metadata_client: &Metadata,
     group_id: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
     let (group_by_key_slot, mut last_listed_key) =
-        (metadata.config().key_slot_owners.clone(), None);
+        (metadata_client.config().key_slot_owners.clone(), None);
     let (mut listed_count, mut misplaced_key) = (0, None);
     loop {
         let request = ListRequest {
-            bucket: objects.bucket,
+            bucket: objects.bucket_id,
             prefix: String::new(),
             delimiter: None,
             after: last_listed_key,
             limit: LIST_KEYS_MAX as u32,
         };
-        let IndexResponse::List(page) = metadata
+        let IndexResponse::List(page) = metadata_client
             .query(group_id, IndexQuery::List(request))
             .await?
             .response
@@ -99,7 +99,7 @@ async fn count_listed_objects(
             bail!("unexpected response type from {group_id} to a list query")
         };
         let is_misplaced = |key: &&str| {
-            group_by_key_slot.get(usize::from(key_slot(objects.bucket, key))) != Some(&group_id)
+            group_by_key_slot.get(usize::from(key_slot(objects.bucket_id, key))) != Some(&group_id)
         };
         let first_misplaced = page
             .entries
@@ -119,15 +119,16 @@ async fn count_listed_objects(
     }
 }
 
-async fn query_object_count(
-    metadata: &Metadata,
+async fn query_usage_object_count(
+    metadata_client: &Metadata,
     group_id: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<u64> {
     let query = IndexQuery::Usage {
-        buckets: vec![objects.bucket],
+        buckets: vec![objects.bucket_id],
     };
-    let IndexResponse::Usage(Some(usages)) = metadata.query(group_id, query).await?.response else {
+    let IndexResponse::Usage(Some(usages)) = metadata_client.query(group_id, query).await?.response
+    else {
         bail!("{group_id} did not report the bucket's usage")
     };
     Ok(usages.iter().map(|usage| usage.used.objects).sum())
@@ -138,7 +139,7 @@ async fn verify_sampled_objects(
     cluster: &Cluster,
     objects: &SyntheticObjects,
 ) -> Result<Vec<Violation>> {
-    let clients: Vec<S3> = cluster
+    let s3_clients: Vec<S3> = cluster
         .http_endpoints
         .iter()
         .map(|address| {
@@ -151,7 +152,7 @@ async fn verify_sampled_objects(
             )
         })
         .collect::<Result<_, _>>()?;
-    let mut client_cycle = clients.iter().cycle();
+    let mut client_cycle = s3_clients.iter().cycle();
     let mut next_client = || client_cycle.next().context("no gateway serves HTTP");
     let mut violations = Vec::new();
     for number in evenly_spaced_numbers(objects, HEAD_SAMPLE_COUNT) {

@@ -9,7 +9,7 @@
 use proptest::prelude::*;
 use tenfour_chaos::checks::check;
 use tenfour_chaos::checks::health::{self, FailureTolerance, HealthSample};
-use tenfour_chaos::checks::register::{self, Verdict};
+use tenfour_chaos::checks::register::{self, LinearizabilityVerdict};
 use tenfour_chaos::faults::InjectedFault;
 use tenfour_chaos::load::history::{
     Action, Condition, ListedVersion, Outcome, Record, VisitorOperation, load, save,
@@ -89,7 +89,7 @@ fn get(observed_value_number: Option<u32>, interval: (u64, u64)) -> Record {
 fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> Record {
     let entries = entries
         .iter()
-        .map(|(key, number)| ((*key).to_owned(), numbered_value(*number)))
+        .map(|(key, value_number)| ((*key).to_owned(), numbered_value(*value_number)))
         .collect();
     new_record("", interval, Action::List, Outcome::Listed(entries))
 }
@@ -107,11 +107,11 @@ fn assert_accepted(history: &[Record]) {
 }
 
 #[track_caller]
-fn assert_single_violation(history: &[Record], expected_message: &str) {
+fn assert_single_violation(history: &[Record], expected_substring: &str) {
     let actual_violations = violation_messages(history);
     assert!(
-        actual_violations.len() == 1 && actual_violations[0].contains(expected_message),
-        "got {actual_violations:?}, expected {expected_message:?}"
+        actual_violations.len() == 1 && actual_violations[0].contains(expected_substring),
+        "got {actual_violations:?}, expected {expected_substring:?}"
     );
 }
 
@@ -159,8 +159,13 @@ fn lost_acknowledged_write_is_caught() {
 
 #[test]
 fn lost_update_is_caught() {
-    let put_if_match = |number, interval, outcome| {
-        put_if(number, Condition::Is(numbered_value(1)), interval, outcome)
+    let put_if_match = |value_number, interval, outcome| {
+        put_if(
+            value_number,
+            Condition::Is(numbered_value(1)),
+            interval,
+            outcome,
+        )
     };
     let history = [
         put(1, (0, 10)),
@@ -174,7 +179,7 @@ fn lost_update_is_caught() {
         put_if_match(3, (25, 45), Outcome::Rejected),
     ]);
     let put_if_absent =
-        |number, interval| put_if(number, Condition::Absent, interval, Outcome::Done);
+        |value_number, interval| put_if(value_number, Condition::Absent, interval, Outcome::Done);
     assert_single_violation(
         &[put_if_absent(1, (0, 10)), put_if_absent(2, (5, 15))],
         "not linearizable at PUT if-none-match",
@@ -256,25 +261,28 @@ fn violation_is_caught_among_many_unknown_outcomes() {
     let mut history = Vec::new();
     for round in 0..150 {
         let start_us = u64::from(round) * 100;
-        let value_number = |offset: u32| 10 * round + offset + 1;
+        let value_number_in_round = |offset: u32| 10 * round + offset + 1;
         history.extend([
-            put_with_unknown_outcome(value_number(0), (start_us, start_us + 10)),
+            put_with_unknown_outcome(value_number_in_round(0), (start_us, start_us + 10)),
             delete((start_us, start_us + 10), unknown_outcome()),
             put_if(
-                value_number(1),
+                value_number_in_round(1),
                 Condition::Absent,
                 (start_us, start_us + 10),
                 unknown_outcome(),
             ),
-            put(value_number(2), (start_us + 20, start_us + 60)),
-            put(value_number(3), (start_us + 20, start_us + 60)),
+            put(value_number_in_round(2), (start_us + 20, start_us + 60)),
+            put(value_number_in_round(3), (start_us + 20, start_us + 60)),
             put_if(
-                value_number(4),
+                value_number_in_round(4),
                 Condition::Absent,
                 (start_us + 20, start_us + 60),
                 Outcome::Rejected,
             ),
-            get(Some(value_number(2)), (start_us + 70, start_us + 80)),
+            get(
+                Some(value_number_in_round(2)),
+                (start_us + 70, start_us + 80),
+            ),
         ]);
     }
     assert_accepted(&history);
@@ -313,7 +321,7 @@ fn wrong_bytes_are_caught() {
     );
     assert_single_violation(
         &[put(1, (0, 10)), corrupt_read],
-        "I3 GET k through test: byte 7 differs",
+        "I3 GET k via endpoint test: byte 7 differs",
     );
 }
 
@@ -429,7 +437,7 @@ fn removing_latest_version_exposes_previous_version() {
     );
     // Versions 1 and 2 were written concurrently, so either may become current when version 3 is
     // removed. All later reads must return the same one.
-    let history = [
+    let concurrent_puts_history = [
         put_version(1, (0, 10)),
         put_version(2, (0, 10)),
         put_version(3, (20, 30)),
@@ -438,7 +446,7 @@ fn removing_latest_version_exposes_previous_version() {
     for observed_value_number in [1, 2] {
         assert_accepted(
             &[
-                &history[..],
+                &concurrent_puts_history[..],
                 &[get_latest_version(Some(observed_value_number), (60, 70))],
             ]
             .concat(),
@@ -446,7 +454,7 @@ fn removing_latest_version_exposes_previous_version() {
     }
     assert_single_violation(
         &[
-            &history[..],
+            &concurrent_puts_history[..],
             &[
                 get_latest_version(Some(1), (60, 70)),
                 get_latest_version(Some(2), (80, 90)),
@@ -471,7 +479,7 @@ fn lost_delete_marker_is_caught() {
         "not linearizable at GET",
     );
     let delete_marker = Value::delete_marker(1, 2);
-    let head_version = |observed_version, interval| {
+    let head_delete_marker = |observed_version, interval| {
         new_record(
             "version/0",
             interval,
@@ -482,12 +490,12 @@ fn lost_delete_marker_is_caught() {
     assert_accepted(
         &[
             &base_history[..],
-            &[head_version(Some(delete_marker), (80, 90))],
+            &[head_delete_marker(Some(delete_marker), (80, 90))],
         ]
         .concat(),
     );
     assert_single_violation(
-        &[&base_history[..], &[head_version(None, (80, 90))]].concat(),
+        &[&base_history[..], &[head_delete_marker(None, (80, 90))]].concat(),
         "not linearizable at HEAD",
     );
     let marker_removed_history = [
@@ -502,7 +510,7 @@ fn lost_delete_marker_is_caught() {
 
 #[test]
 fn version_persists_until_removed() {
-    let get_version = |observed_value_number: Option<u32>, interval| {
+    let get_first_version = |observed_value_number: Option<u32>, interval| {
         new_record(
             "version/0",
             interval,
@@ -515,9 +523,9 @@ fn version_persists_until_removed() {
         put_version(2, (20, 30)),
         put_delete_marker(3, (40, 50)),
     ];
-    assert_accepted(&[&base_history[..], &[get_version(Some(1), (60, 70))]].concat());
+    assert_accepted(&[&base_history[..], &[get_first_version(Some(1), (60, 70))]].concat());
     assert_single_violation(
-        &[&base_history[..], &[get_version(None, (60, 70))]].concat(),
+        &[&base_history[..], &[get_first_version(None, (60, 70))]].concat(),
         "not linearizable at GET",
     );
     let history_with_removal = [
@@ -525,9 +533,19 @@ fn version_persists_until_removed() {
         &[remove_version(numbered_value(1), (60, 70), Outcome::Done)],
     ]
     .concat();
-    assert_accepted(&[&history_with_removal[..], &[get_version(None, (80, 90))]].concat());
+    assert_accepted(
+        &[
+            &history_with_removal[..],
+            &[get_first_version(None, (80, 90))],
+        ]
+        .concat(),
+    );
     assert_single_violation(
-        &[&history_with_removal[..], &[get_version(Some(1), (80, 90))]].concat(),
+        &[
+            &history_with_removal[..],
+            &[get_first_version(Some(1), (80, 90))],
+        ]
+        .concat(),
         "not linearizable at GET",
     );
     let history_with_unknown_removal = [
@@ -543,8 +561,8 @@ fn version_persists_until_removed() {
         &[
             &history_with_unknown_removal[..],
             &[
-                get_version(Some(1), (80, 90)),
-                get_version(None, (100, 110)),
+                get_first_version(Some(1), (80, 90)),
+                get_first_version(None, (100, 110)),
             ],
         ]
         .concat(),
@@ -621,7 +639,7 @@ fn version_listing_must_be_complete() {
         remove_version(numbered_value(1), (60, 70), Outcome::Done),
     ];
     let (delete_marker, newest_version) = (Value::delete_marker(1, 2), numbered_value(3));
-    let history_with = |entries: &[(Value, bool)], interval| {
+    let history_with_version_listing = |entries: &[(Value, bool)], interval| {
         let entries = entries.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
             version: *version,
@@ -635,11 +653,11 @@ fn version_listing_must_be_complete() {
         );
         [&base_history[..], &[listing]].concat()
     };
-    assert_accepted(&history_with(
+    assert_accepted(&history_with_version_listing(
         &[(newest_version, true), (delete_marker, false)],
         (80, 90),
     ));
-    assert_accepted(&history_with(
+    assert_accepted(&history_with_version_listing(
         &[
             (newest_version, true),
             (numbered_value(1), false),
@@ -648,11 +666,11 @@ fn version_listing_must_be_complete() {
         (65, 90),
     ));
     assert_single_violation(
-        &history_with(&[(newest_version, true)], (80, 90)),
+        &history_with_version_listing(&[(newest_version, true)], (80, 90)),
         "is missing",
     );
     assert_single_violation(
-        &history_with(
+        &history_with_version_listing(
             &[
                 (newest_version, true),
                 (numbered_value(1), false),
@@ -663,11 +681,11 @@ fn version_listing_must_be_complete() {
         "had been removed",
     );
     assert_single_violation(
-        &history_with(&[(newest_version, false), (delete_marker, true)], (80, 90)),
+        &history_with_version_listing(&[(newest_version, false), (delete_marker, true)], (80, 90)),
         "had been superseded",
     );
     assert_single_violation(
-        &history_with(
+        &history_with_version_listing(
             &[
                 (numbered_value(1), false),
                 (newest_version, true),
@@ -678,7 +696,7 @@ fn version_listing_must_be_complete() {
         "which is newer",
     );
     assert_single_violation(
-        &history_with(
+        &history_with_version_listing(
             &[
                 (newest_version, true),
                 (delete_marker, false),
@@ -738,17 +756,17 @@ fn object_may_expire_only_after_its_earliest_expiry_time() {
 }
 
 #[test]
-fn guest_requests_succeed_only_while_guest_is_enabled() {
+fn user_requests_succeed_only_while_user_is_enabled() {
     let permission_change =
         |action, interval, outcome| new_record("guest-1", interval, action, outcome);
-    let history = [
+    let permission_changes = [
         permission_change(Action::Allow, (0, 10), Outcome::Done),
         permission_change(Action::Forbid, (100, 110), Outcome::Done),
         permission_change(Action::Allow, (200, 210), unknown_outcome()),
     ];
     let history_with_request = |interval, outcome| {
         [
-            &history[..],
+            &permission_changes[..],
             &[new_record("guest-1", interval, Action::Use, outcome)],
         ]
         .concat()
@@ -756,7 +774,7 @@ fn guest_requests_succeed_only_while_guest_is_enabled() {
     assert_accepted(&history_with_request((20, 30), Outcome::Done));
     assert_single_violation(
         &history_with_request((20, 30), Outcome::Rejected),
-        "I12 guest-1: GET by guest through test was denied",
+        "I12 guest-1: GET by guest via endpoint test was denied",
     );
     assert_accepted(&history_with_request((120, 130), Outcome::Rejected));
     assert_single_violation(
@@ -776,7 +794,7 @@ fn guest_requests_succeed_only_while_guest_is_enabled() {
 }
 
 #[test]
-fn visitor_access_follows_bucket_policy() {
+fn non_owner_access_follows_bucket_policy() {
     let policy_change = |allowed_operations: &[VisitorOperation], interval, outcome| {
         new_record(
             "shared-1",
@@ -786,7 +804,7 @@ fn visitor_access_follows_bucket_policy() {
         )
     };
     let (read_operation, write_operation) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
-    let history = [
+    let policy_changes = [
         policy_change(&[read_operation], (0, 10), Outcome::Done),
         policy_change(
             &[read_operation, write_operation],
@@ -797,7 +815,7 @@ fn visitor_access_follows_bucket_policy() {
     ];
     let history_with_request = |operation, interval, outcome| {
         [
-            &history[..],
+            &policy_changes[..],
             &[new_record(
                 "shared-1",
                 interval,
@@ -819,11 +837,11 @@ fn visitor_access_follows_bucket_policy() {
     ));
     assert_single_violation(
         &history_with_request(write_operation, (20, 30), Outcome::Done),
-        "PUT by visitor through test succeeded",
+        "PUT by visitor via endpoint test succeeded",
     );
     assert_single_violation(
         &history_with_request(VisitorOperation::Read(1), (20, 30), Outcome::Done),
-        "GET by visitor through test succeeded",
+        "GET by visitor via endpoint test succeeded",
     );
     assert_single_violation(
         &history_with_request(read_operation, (20, 30), Outcome::Rejected),
@@ -902,26 +920,25 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let mut value_number = 0;
     for steps in steps_by_client {
         let mut client_time_us = 0;
-        for &(operation_type, pause_us, delay_until_effect, delay_until_response, response_mode) in
-            steps
+        for &(operation_type, pause_us, effect_delay_us, response_delay_us, response_mode) in steps
         {
             value_number += 1;
             let start_us = client_time_us + pause_us;
-            let (effect_time, end_us) = (
-                start_us + delay_until_effect,
-                start_us + delay_until_effect + delay_until_response,
+            let (effect_time_us, end_us) = (
+                start_us + effect_delay_us,
+                start_us + effect_delay_us + response_delay_us,
             );
             client_time_us = end_us + 1;
             let is_response_lost = response_mode < 3 && operation_type < 5;
             // If the response is lost, `response_mode` decides when the request takes effect: 0
             // means never, 1 late, and 2 within its interval.
-            let effect_time = match response_mode {
+            let effect_time_us = match response_mode {
                 0 if is_response_lost => None,
                 1 if is_response_lost => Some(end_us + 100 * u64::from(operation_type)),
-                _ => Some(effect_time),
+                _ => Some(effect_time_us),
             };
             operations.push((
-                effect_time,
+                effect_time_us,
                 value_number,
                 operation_type,
                 (start_us, end_us),
@@ -929,10 +946,10 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
             ));
         }
     }
-    operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
+    operations.sort_by_key(|(effect_time_us, number, ..)| (*effect_time_us, *number));
     let (mut register_value, mut last_written_number) = (None, 1);
     let mut history = Vec::new();
-    for (effect_time, value_number, operation_type, interval, is_response_lost) in operations {
+    for (effect_time_us, value_number, operation_type, interval, is_response_lost) in operations {
         let condition = match operation_type {
             2 => Condition::Absent,
             3 => Condition::Is(numbered_value(last_written_number)),
@@ -958,7 +975,7 @@ fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
                 Outcome::Observed(register_value),
             )),
         }
-        if effect_time.is_some() && condition_holds && operation_type < 5 {
+        if effect_time_us.is_some() && condition_holds && operation_type < 5 {
             register_value = (operation_type != 4).then(|| numbered_value(value_number));
             last_written_number = value_number;
         }
@@ -976,22 +993,21 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let mut value_number = 0;
     for steps in steps_by_client {
         let mut client_time_us = 0;
-        for &(operation_type, pause_us, delay_until_effect, delay_until_response, response_mode) in
-            steps
+        for &(operation_type, pause_us, effect_delay_us, response_delay_us, response_mode) in steps
         {
             value_number += 1;
             let (start_us, end_us) = (
                 client_time_us + pause_us,
-                client_time_us + pause_us + delay_until_effect + delay_until_response,
+                client_time_us + pause_us + effect_delay_us + response_delay_us,
             );
             client_time_us = end_us + 1;
-            let effect_time = match response_mode {
+            let effect_time_us = match response_mode {
                 0 if operation_type < 6 => None,
                 1 if operation_type < 6 => Some(end_us + 100 * u64::from(operation_type)),
-                _ => Some(start_us + delay_until_effect),
+                _ => Some(start_us + effect_delay_us),
             };
             operations.push((
-                effect_time,
+                effect_time_us,
                 value_number,
                 operation_type,
                 (start_us, end_us),
@@ -1003,14 +1019,14 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
             ));
         }
     }
-    operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
+    operations.sort_by_key(|(effect_time_us, number, ..)| (*effect_time_us, *number));
     let (mut existing_versions, mut acknowledged_versions): (Vec<Value>, Vec<(u64, Value)>) =
         Default::default();
     let mut history = Vec::new();
-    for (effect_time, value_number, operation_type, interval, outcome) in operations {
+    for (effect_time_us, value_number, operation_type, interval, outcome) in operations {
         let known_versions: Vec<Value> = acknowledged_versions
             .iter()
-            .filter(|(acknowledged_at, _)| *acknowledged_at < interval.0)
+            .filter(|(acknowledged_at_us, _)| *acknowledged_at_us < interval.0)
             .map(|(_, version)| *version)
             .collect();
         let (added_version, action) = match operation_type {
@@ -1029,7 +1045,7 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
             3..=5 if !known_versions.is_empty() => {
                 let version = known_versions
                     [known_versions.len() - 1 - value_number as usize % 3 % known_versions.len()];
-                if effect_time.is_some() {
+                if effect_time_us.is_some() {
                     existing_versions.retain(|existing_version| *existing_version != version);
                 }
                 (
@@ -1047,7 +1063,7 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
                 let observed_version = existing_versions
                     .last()
                     .copied()
-                    .filter(|version| !version.is_marker());
+                    .filter(|version| !version.is_delete_marker());
                 history.push(new_record(
                     "version/0",
                     interval,
@@ -1057,7 +1073,7 @@ fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
                 continue;
             }
         };
-        if let Some(version) = added_version.filter(|_| effect_time.is_some()) {
+        if let Some(version) = added_version.filter(|_| effect_time_us.is_some()) {
             existing_versions.push(version);
             if outcome == Outcome::Done {
                 acknowledged_versions.push((interval.1, version));
@@ -1080,7 +1096,7 @@ proptest! {
     fn correct_register_history_is_accepted(clients in client_steps_strategy()) {
         let history = simulate_register(&clients);
         let records: Vec<&Record> = history.iter().collect();
-        prop_assert_eq!(register::check_linearizability(&records), Verdict::Linearizable);
+        prop_assert_eq!(register::check_linearizability(&records), LinearizabilityVerdict::Linearizable);
     }
 
     #[test]
@@ -1107,17 +1123,21 @@ proptest! {
         // A DELETE with an unknown outcome may take effect late, which would explain a read that
         // finds no object.
         let may_be_deleted = stale_value.is_none() && has_unknown_delete;
-        prop_assert!(may_be_deleted || matches!(verdict, Verdict::Violation(_)), "{verdict:?}");
+        prop_assert!(may_be_deleted || matches!(verdict, LinearizabilityVerdict::Violation(_)), "{verdict:?}");
     }
 }
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
-fn tolerance(node_count: usize, disk_count: usize, replica_count: usize) -> FailureTolerance {
+fn tolerance(
+    node_failures: usize,
+    disk_failures: usize,
+    replica_failures: usize,
+) -> FailureTolerance {
     FailureTolerance {
-        node_failures: Some(node_count),
-        disk_failures: Some(disk_count),
-        replica_failures: Some(replica_count),
+        node_failures: Some(node_failures),
+        disk_failures: Some(disk_failures),
+        replica_failures: Some(replica_failures),
     }
 }
 
@@ -1128,8 +1148,8 @@ fn tolerance(node_count: usize, disk_count: usize, replica_count: usize) -> Fail
 /// In every sample, the cluster can really survive the loss of three nodes or three disks, but not
 /// of a metadata replica.
 fn samples_for_claims(claimed_tolerances: &[FailureTolerance]) -> Vec<HealthSample> {
-    let to_sample = |(second, claim): (u64, &FailureTolerance)| {
-        let start_us = second * MICROS_PER_SECOND;
+    let to_sample = |(sample_time_secs, claim): (u64, &FailureTolerance)| {
+        let start_us = sample_time_secs * MICROS_PER_SECOND;
         HealthSample {
             started_us: start_us,
             ended_us: start_us + 1,
@@ -1143,36 +1163,37 @@ fn samples_for_claims(claimed_tolerances: &[FailureTolerance]) -> Vec<HealthSamp
 
 #[test]
 fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
-    let mut map = ClusterMap::default();
-    for id in 1..=14_u32 {
-        let node_id = NodeId(id.div_ceil(2));
-        map.nodes.insert(
-            node_id,
+    let mut cluster_map = ClusterMap::default();
+    for disk_number in 1..=14_u32 {
+        let node = NodeId(disk_number.div_ceil(2));
+        cluster_map.nodes.insert(
+            node,
             Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             },
         );
-        map.disks.insert(
-            DiskId(id),
+        cluster_map.disks.insert(
+            DiskId(disk_number),
             Disk {
-                node: node_id,
+                node,
                 weight: 1,
                 state: DiskState::Up,
             },
         );
     }
-    map.groups = plan(&map, 1);
-    let id = StripeId {
+    cluster_map.groups = plan(&cluster_map, 1);
+    let stripe_id = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
         counter: 1,
     };
-    let (digests, group, epoch) = ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
-    let row = StripeRow {
-        id,
-        group,
+    let (digests, placement_group_id, epoch) =
+        ([Digest([0; 16]); 14], PlacementGroupId(0), Epoch(1));
+    let stripe_row = StripeRow {
+        id: stripe_id,
+        group: placement_group_id,
         epoch,
         data_bytes: 1,
         live_bytes: 1,
@@ -1181,7 +1202,7 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
     };
     let upper_bound_for = |row: &StripeRow, down_processes: &[&str]| {
         FailureTolerance::upper_bound(
-            &map,
+            &cluster_map,
             std::iter::once(row),
             &down_processes
                 .iter()
@@ -1189,13 +1210,19 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
                 .collect(),
         )
     };
-    assert_eq!(upper_bound_for(&row, &["gateway-1"]), tolerance(2, 4, 1));
     assert_eq!(
-        upper_bound_for(&row, &["node-03", "meta-2"]),
+        upper_bound_for(&stripe_row, &["gateway-1"]),
+        tolerance(2, 4, 1)
+    );
+    assert_eq!(
+        upper_bound_for(&stripe_row, &["node-03", "meta-2"]),
         tolerance(1, 2, 0)
     );
     assert_eq!(
-        upper_bound_for(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]),
+        upper_bound_for(
+            &stripe_row,
+            &["node-01", "node-02", "node-07", "meta-1", "meta-2"]
+        ),
         FailureTolerance::NONE
     );
     let overrides = ShardIndex::all()
@@ -1209,7 +1236,7 @@ fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
         upper_bound_for(
             &StripeRow {
                 overrides,
-                ..row.clone()
+                ..stripe_row.clone()
             },
             &[]
         ),
@@ -1257,10 +1284,11 @@ fn only_persistent_overstated_tolerance_is_a_violation() {
 
 #[test]
 fn healthy_status_during_write_outage_is_a_violation() {
-    let interval_at = |second: u64| (second * MICROS_PER_SECOND, second * MICROS_PER_SECOND + 10);
-    let unanswered_puts = |seconds: u64| {
-        (1..=seconds)
-            .map(|second| put_with_unknown_outcome(1, interval_at(second)))
+    let interval_at_second =
+        |second: u64| (second * MICROS_PER_SECOND, second * MICROS_PER_SECOND + 10);
+    let unknown_outcome_puts = |outage_secs: u64| {
+        (1..=outage_secs)
+            .map(|second| put_with_unknown_outcome(1, interval_at_second(second)))
             .collect::<Vec<_>>()
     };
     let ok_samples = samples_for_claims(&[tolerance(3, 3, 0); 20]);
@@ -1268,16 +1296,23 @@ fn healthy_status_during_write_outage_is_a_violation() {
         |samples: &[HealthSample], history: &[Record], faults: &[InjectedFault]| {
             health::check_health_samples(samples, history, faults).len()
         };
-    assert_eq!(violation_count(&ok_samples, &unanswered_puts(15), &[]), 1);
     assert_eq!(
-        violation_count(&ok_samples, &unanswered_puts(5), &[]),
+        violation_count(&ok_samples, &unknown_outcome_puts(15), &[]),
+        1
+    );
+    assert_eq!(
+        violation_count(&ok_samples, &unknown_outcome_puts(5), &[]),
         0,
         "a short outage should not be a violation"
     );
     assert_eq!(
         violation_count(
             &ok_samples,
-            &[unanswered_puts(15), vec![put(2, interval_at(8))]].concat(),
+            &[
+                unknown_outcome_puts(15),
+                vec![put(2, interval_at_second(8))]
+            ]
+            .concat(),
             &[]
         ),
         0,
@@ -1286,10 +1321,10 @@ fn healthy_status_during_write_outage_is_a_violation() {
     let mut samples_with_one_unhealthy = ok_samples.clone();
     samples_with_one_unhealthy[8].is_ok = false;
     assert_eq!(
-        violation_count(&samples_with_one_unhealthy, &unanswered_puts(15), &[]),
+        violation_count(&samples_with_one_unhealthy, &unknown_outcome_puts(15), &[]),
         0
     );
-    let fault = |kind, victim: &str| InjectedFault {
+    let injected_fault = |kind, victim: &str| InjectedFault {
         kind,
         victim: victim.to_owned(),
         at: 0,
@@ -1300,8 +1335,8 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(
             &ok_samples,
-            &unanswered_puts(15),
-            &[fault(FaultKind::KillGateway, "test")]
+            &unknown_outcome_puts(15),
+            &[injected_fault(FaultKind::KillGateway, "test")]
         ),
         0,
         "failures through a killed gateway should not count as an outage"
@@ -1309,8 +1344,8 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(
             &ok_samples,
-            &unanswered_puts(15),
-            &[fault(FaultKind::KillMany, "node-01")]
+            &unknown_outcome_puts(15),
+            &[injected_fault(FaultKind::KillMany, "node-01")]
         ),
         1,
         "failures caused by killed nodes should still count as an outage"

@@ -25,7 +25,7 @@ use tenfour_types::{
 const PAYLOAD_BYTES: usize = 40_000;
 const SEGMENT_BYTES: u32 = 1 << 20;
 
-fn stripe(counter: u64) -> StripeId {
+fn numbered_stripe_id(counter: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
@@ -68,10 +68,10 @@ fn cluster_map() -> ClusterMap {
 
 fn stripe_row(map: &ClusterMap, counter: u64) -> StripeRow {
     let digests: Vec<Digest> = ShardIndex::all()
-        .map(|index| expected_digest(stripe(counter), index))
+        .map(|index| expected_digest(numbered_stripe_id(counter), index))
         .collect();
     StripeRow {
-        id: stripe(counter),
+        id: numbered_stripe_id(counter),
         group: PlacementGroupId(0),
         epoch: map.epoch,
         data_bytes: 10 * PAYLOAD_BYTES as u32,
@@ -86,10 +86,10 @@ fn stripe_row(map: &ClusterMap, counter: u64) -> StripeRow {
 fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
     for shard_index in ShardIndex::all() {
         let disk_id = map.groups[0].slot(shard_index).disk;
-        let dir = cluster_dir
+        let disk_dir = cluster_dir
             .join(format!("node-{:02}", disk_id.0))
             .join("target");
-        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::create_dir_all(&disk_dir).unwrap();
         let settings = DiskSettings {
             cluster: ClusterId([1; 16]),
             node: NodeId(disk_id.0),
@@ -97,7 +97,7 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
             capacity_bytes: 4 * u64::from(SEGMENT_BYTES),
             segment_bytes: SEGMENT_BYTES,
         };
-        let disk = RealDisk::open_buffered(&dir).unwrap();
+        let disk = RealDisk::open_buffered(&disk_dir).unwrap();
         let disk_store = DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
         for stripe_id in stripe_ids {
             let (payload, payload_offset) = (
@@ -137,14 +137,18 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
 
 #[test]
 fn reports_intact_damaged_missing_and_orphaned_shards() {
-    let (dir, map) = (tempfile::tempdir().unwrap(), cluster_map());
-    store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
+    let (cluster_dir, map) = (tempfile::tempdir().unwrap(), cluster_map());
+    store_shards(
+        cluster_dir.path(),
+        &map,
+        &[numbered_stripe_id(1), numbered_stripe_id(2)],
+    );
     let stripe_table_with = |rows| StripeTable {
         map: map.clone(),
         rows,
     };
     let full_table = stripe_table_with(vec![stripe_row(&map, 1), stripe_row(&map, 2)]);
-    let report = compare_disks(dir.path(), &full_table).unwrap();
+    let report = compare_disks(cluster_dir.path(), &full_table).unwrap();
     assert_eq!(
         (
             report.stripe_count,
@@ -156,12 +160,16 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     );
     assert!(report.violations(true).is_empty());
 
-    let report = compare_disks(dir.path(), &stripe_table_with(vec![stripe_row(&map, 1)])).unwrap();
+    let report = compare_disks(
+        cluster_dir.path(),
+        &stripe_table_with(vec![stripe_row(&map, 1)]),
+    )
+    .unwrap();
     assert_eq!((report.intact_stripe_count, report.orphan_count), (1, 14));
     assert!(report.violations(false).is_empty() && report.violations(true).len() == 1);
 
     let report = compare_disks(
-        dir.path(),
+        cluster_dir.path(),
         &stripe_table_with(vec![
             stripe_row(&map, 1),
             stripe_row(&map, 2),
@@ -173,11 +181,11 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     assert_eq!(report.violations(true).len(), 1);
 
     // Flip a bit in the last byte of the first shard on one disk.
-    let segment_path = dir.path().join("node-05/target/segment-00000000");
-    let mut bytes = std::fs::read(&segment_path).unwrap();
-    bytes[8192 + payload_offset_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
-    std::fs::write(&segment_path, bytes).unwrap();
-    let report = compare_disks(dir.path(), &full_table).unwrap();
+    let segment_path = cluster_dir.path().join("node-05/target/segment-00000000");
+    let mut segment_contents = std::fs::read(&segment_path).unwrap();
+    segment_contents[8192 + payload_offset_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
+    std::fs::write(&segment_path, segment_contents).unwrap();
+    let report = compare_disks(cluster_dir.path(), &full_table).unwrap();
     assert_eq!(
         (
             report.stripe_count,
@@ -196,29 +204,33 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
 
 #[test]
 fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
-    let (dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
-    store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
+    let (cluster_dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
+    store_shards(
+        cluster_dir.path(),
+        &map,
+        &[numbered_stripe_id(1), numbered_stripe_id(2)],
+    );
     // Copy the second record's header into the first record's payload. The checker must not mistake
     // the copied header for the start of a record.
-    let segment_path = dir.path().join("node-05/target/segment-00000000");
-    let (mut bytes, second_record_offset) = (
+    let segment_path = cluster_dir.path().join("node-05/target/segment-00000000");
+    let (mut segment_contents, second_record_offset) = (
         std::fs::read(&segment_path).unwrap(),
         8192 + record_bytes(PAYLOAD_BYTES),
     );
-    bytes.copy_within(
+    segment_contents.copy_within(
         second_record_offset..second_record_offset + 4096,
         8192 + 4096,
     );
-    std::fs::write(&segment_path, bytes).unwrap();
+    std::fs::write(&segment_path, segment_contents).unwrap();
     // Flip a bit in a record's table of block checksums, so that a node could no longer read the
     // record.
-    let segment_path = dir.path().join("node-06/target/segment-00000000");
-    let mut bytes = std::fs::read(&segment_path).unwrap();
-    bytes[8192 + BLOCK_TABLE_OFFSET] ^= 1;
-    std::fs::write(&segment_path, bytes).unwrap();
+    let segment_path = cluster_dir.path().join("node-06/target/segment-00000000");
+    let mut segment_contents = std::fs::read(&segment_path).unwrap();
+    segment_contents[8192 + BLOCK_TABLE_OFFSET] ^= 1;
+    std::fs::write(&segment_path, segment_contents).unwrap();
     let rows = vec![stripe_row(&map, 1), stripe_row(&map, 2)];
     let report = compare_disks(
-        dir.path(),
+        cluster_dir.path(),
         &StripeTable {
             map: map.clone(),
             rows,
@@ -233,7 +245,7 @@ fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
 
     map.disks.get_mut(&DiskId(5)).unwrap().state = DiskState::Poisoned;
     let report = compare_disks(
-        dir.path(),
+        cluster_dir.path(),
         &StripeTable {
             map,
             rows: Vec::new(),

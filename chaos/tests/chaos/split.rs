@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn group_splits_under_load_and_leader_kills() {
+fn metadata_group_split_survives_load_and_leader_kills() {
     let harness_binary = Path::new(env!("CARGO_BIN_EXE_tenfour-chaos"));
     let mut command = Command::new(harness_binary);
     command.args([

@@ -9,7 +9,7 @@ use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
 use tenfour_report::disks::describe_offline_disks;
 use tenfour_report::gateways::gateway_leases;
-use tenfour_report::model::{Health, HealthTimeLimits};
+use tenfour_report::model::{ClusterHealth, HealthTimeLimits};
 use tenfour_report::repair;
 use tenfour_report::space::{SpaceUsage, free_object_capacity};
 use tenfour_types::{NodeId, Scaled};
@@ -33,13 +33,13 @@ pub struct RequiredTolerance {
 /// Fails unless the cluster accepts writes, tolerates the required node and disk failures, and
 /// tolerates the loss of one metadata replica.
 pub async fn run(session: &Session, required_tolerance: RequiredTolerance) -> Result<()> {
-    let outcome = collect_health(session)
+    let check_result = collect_health(session)
         .await
         .and_then(|health| evaluate_health(&health, required_tolerance));
-    let (line, json_result) = format_outcome(&outcome);
+    let (line, json_result) = format_outcome(&check_result);
     session.print(line);
     session.set_result(json_result);
-    outcome.map(drop).map_err(|_| CheckFailed.into())
+    check_result.map(drop).map_err(|_| CheckFailed.into())
 }
 
 /// Formats the result of a check as an output line and as JSON. `outcome` holds a summary on
@@ -55,12 +55,12 @@ pub fn format_outcome(outcome: &Result<String>) -> (String, Value) {
     )
 }
 
-async fn collect_health(session: &Session) -> Result<Health> {
+async fn collect_health(session: &Session) -> Result<ClusterHealth> {
     let cluster_config = session.cluster_section()?;
     let timeout = CHECK_TIMEOUT.scaled();
     let collect_future = async {
         anyhow::Ok(
-            Health::collect(
+            ClusterHealth::collect(
                 &session.metadata().await?,
                 HealthTimeLimits::for_monitoring_check(),
             )
@@ -84,7 +84,10 @@ async fn collect_health(session: &Session) -> Result<Health> {
 }
 
 /// Returns the summary line to print, or the problems as an error if the check fails.
-fn evaluate_health(health: &Health, required_tolerance: RequiredTolerance) -> Result<String> {
+fn evaluate_health(
+    health: &ClusterHealth,
+    required_tolerance: RequiredTolerance,
+) -> Result<String> {
     let mut problems = Vec::new();
     let required_disk_failures = required_tolerance.disk_failures.unwrap_or(0);
     match health.tolerance {
@@ -100,20 +103,20 @@ fn evaluate_health(health: &Health, required_tolerance: RequiredTolerance) -> Re
             problems.push("some objects cannot be read until disks return".to_owned());
         }
         None => problems.push("some objects cannot be read until nodes return".to_owned()),
-        Some(Tolerance { nodes, .. }) if nodes < required_tolerance.node_failures => {
+        Some(Tolerance { node_losses, .. }) if node_losses < required_tolerance.node_failures => {
             problems.push(format!(
-                "the cluster can tolerate only {nodes} more node failures, but {} are required",
+                "the cluster can tolerate only {node_losses} more node failures, but {} are required",
                 required_tolerance.node_failures
             ));
         }
-        Some(Tolerance { disks, .. }) if disks < required_disk_failures => {
+        Some(Tolerance { disk_losses, .. }) if disk_losses < required_disk_failures => {
             problems.push(format!(
-                "the cluster can tolerate only {disks} more disk failures, but {required_disk_failures} \
+                "the cluster can tolerate only {disk_losses} more disk failures, but {required_disk_failures} \
                  are required"
             ));
         }
         Some(_)
-            if !health.stripes.has_scanned_all_misplaced
+            if !health.stripe_redundancy.has_scanned_all_misplaced
                 && health.unavailable_groups.is_empty() =>
         {
             problems.push(
@@ -146,28 +149,31 @@ fn evaluate_health(health: &Health, required_tolerance: RequiredTolerance) -> Re
     }
     if gateway_leases(status).next().is_none() {
         problems.push("no gateway is running".to_owned());
-    } else if gateway_leases(status).all(|gateway| gateway.is_silent()) {
+    } else if gateway_leases(status).all(|lease| lease.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
     let failures_suffix = format_failures_suffix(health);
     if !problems.is_empty() {
         bail!("{}{failures_suffix}", problems.join("; "));
     }
-    let Tolerance { nodes, disks } = health.tolerance.unwrap_or_default();
+    let Tolerance {
+        node_losses,
+        disk_losses,
+    } = health.tolerance.unwrap_or_default();
     let tolerated_replica_failures = health.tolerated_replica_failures().unwrap_or(0);
     let mut summary = format!(
-        "can tolerate {nodes} more node failures and {tolerated_replica_failures} metadata \
+        "can tolerate {node_losses} more node failures and {tolerated_replica_failures} metadata \
          replica failures"
     );
-    if required_tolerance.disk_failures.is_some() || disks != nodes {
-        summary += &format!("; can tolerate {disks} more disk failures");
+    if required_tolerance.disk_failures.is_some() || disk_losses != node_losses {
+        summary += &format!("; can tolerate {disk_losses} more disk failures");
     }
     Ok(summary + &failures_suffix)
 }
 
 /// Lists the current failures (down nodes, offline disks, pending rebuilds) as a suffix for the
 /// output line. The suffix is appended whether or not the check passes.
-fn format_failures_suffix(health: &Health) -> String {
+fn format_failures_suffix(health: &ClusterHealth) -> String {
     let status = &health.status;
     let down_nodes = health
         .effective_map
@@ -176,8 +182,9 @@ fn format_failures_suffix(health: &Health) -> String {
         .filter(|(_, node)| node.state == NodeState::Down);
     let (silent_node_ids, down_node_ids): (Vec<NodeId>, Vec<NodeId>) = down_nodes
         .map(|(id, _)| *id)
-        .partition(|id| health.silent_nodes.contains(id));
-    let node_names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
+        .partition(|id| health.silent_node_ids.contains(id));
+    let node_names =
+        |node_ids: Vec<NodeId>| node_ids.iter().map(ToString::to_string).collect::<Vec<_>>();
     let labeled_names = [
         ("down", node_names(down_node_ids)),
         (
@@ -187,10 +194,10 @@ fn format_failures_suffix(health: &Health) -> String {
         ("disks out of service", describe_offline_disks(status)),
     ];
     let mut failures_suffix = String::new();
-    for (label, names) in labeled_names.iter().filter(|(_, list)| !list.is_empty()) {
+    for (label, names) in labeled_names.iter().filter(|(_, names)| !names.is_empty()) {
         failures_suffix += &format!("; {label}: {}", names.join(", "));
     }
-    let shards_to_rebuild = repair::sum(status).shards_left;
+    let shards_to_rebuild = repair::total_progress(status).shards_left;
     if shards_to_rebuild > 0 {
         failures_suffix += &format!("; {shards_to_rebuild} shards still need to be rebuilt");
     }
@@ -217,8 +224,8 @@ mod tests {
         down_node_count: u32,
     ) -> ClusterStatus {
         let mut map = ClusterMap::default();
-        for id in 1..=disk_count {
-            let node = NodeId((id - 1) % node_count + 1);
+        for disk_id in 1..=disk_count {
+            let node = NodeId((disk_id - 1) % node_count + 1);
             let state = if node.0 <= down_node_count {
                 NodeState::Down
             } else {
@@ -233,7 +240,7 @@ mod tests {
                 },
             );
             map.disks.insert(
-                DiskId(id),
+                DiskId(disk_id),
                 Disk {
                     node,
                     weight: 1,
@@ -250,7 +257,7 @@ mod tests {
     }
 
     fn build_metadata_status(responding_count: u64, voter_count: u64) -> MetadataStatus {
-        let group = GroupStatus {
+        let group_status = GroupStatus {
             group: MetaGroupId(0),
             leader_id: Some(1),
             term: 1,
@@ -260,12 +267,12 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica_status = |replica| {
+        let replica_status = |replica_id| {
             (
                 ([127, 0, 0, 1], 1).into(),
                 ReplicaStatus {
-                    replica_id: replica,
-                    groups: vec![group.clone()],
+                    replica_id,
+                    groups: vec![group_status.clone()],
                 },
             )
         };
@@ -275,12 +282,12 @@ mod tests {
         }
     }
 
-    fn health_with_three_replicas(status: ClusterStatus) -> Health {
-        Health::new(status, BTreeSet::new(), build_metadata_status(3, 3))
+    fn health_with_three_replicas(status: ClusterStatus) -> ClusterHealth {
+        ClusterHealth::new(status, BTreeSet::new(), build_metadata_status(3, 3))
     }
 
     fn run_check(
-        health: &Health,
+        health: &ClusterHealth,
         required_node_failures: usize,
         required_disk_failures: Option<usize>,
     ) -> Result<String, String> {
@@ -294,7 +301,7 @@ mod tests {
         .map_err(|error| error.to_string())
     }
 
-    fn failure_message(health: &Health, required_node_failures: usize) -> String {
+    fn failure_message(health: &ClusterHealth, required_node_failures: usize) -> String {
         run_check(health, required_node_failures, None).unwrap_err()
     }
 
@@ -340,7 +347,7 @@ mod tests {
 
     #[test]
     fn single_host_passes_disk_check_but_fails_node_check() {
-        let single_host_health = Health::new(
+        let single_host_health = ClusterHealth::new(
             build_cluster_status(1, 4, 0),
             BTreeSet::new(),
             build_metadata_status(1, 1),
@@ -358,7 +365,7 @@ mod tests {
             run_check(&single_host_health, 0, None).is_ok()
                 && run_check(&single_host_health, 1, None).is_err()
         );
-        let single_replica_health = Health::new(
+        let single_replica_health = ClusterHealth::new(
             build_cluster_status(4, 4, 0),
             BTreeSet::new(),
             build_metadata_status(1, 1),
@@ -388,7 +395,7 @@ mod tests {
             "the cluster can tolerate only 3 more node failures, but 4 are required; disks out of \
              service: t3 of n3"
         );
-        let health_with_silent_nodes = Health::new(
+        let health_with_silent_nodes = ClusterHealth::new(
             build_cluster_status(14, 14, 1),
             [NodeId(2), NodeId(3)].into(),
             build_metadata_status(3, 3),
@@ -400,11 +407,11 @@ mod tests {
 
     #[test]
     fn check_fails_if_disks_are_full_or_no_gateway_responds() {
-        let disk_status = |id| DiskStatus {
-            disk: DiskId(id),
+        let disk_status = |disk_id| DiskStatus {
+            disk: DiskId(disk_id),
             healthy: true,
             shards: 0,
-            used_bytes: if id == 1 { 6400 } else { 0 },
+            used_bytes: if disk_id == 1 { 6400 } else { 0 },
             capacity_bytes: 6400,
             flushes: 0,
         };
@@ -441,8 +448,8 @@ mod tests {
         let health_with_stripe_redundancy =
             |tolerated_failures, unreadable_count, has_scanned_all_misplaced| {
                 let worst_tolerance = Some(Tolerance {
-                    nodes: tolerated_failures,
-                    disks: tolerated_failures,
+                    node_losses: tolerated_failures,
+                    disk_losses: tolerated_failures,
                 });
                 healthy_cluster().with_stripe_redundancy(StripeRedundancy {
                     worst_tolerance,
@@ -465,7 +472,7 @@ mod tests {
         );
         let failure_with_responding_replicas = |responding_count| {
             failure_message(
-                &Health {
+                &ClusterHealth {
                     metadata_status: build_metadata_status(responding_count, 3),
                     ..healthy_cluster()
                 },
@@ -480,7 +487,7 @@ mod tests {
             failure_with_responding_replicas(1),
             "a metadata group has no majority"
         );
-        let health_with_stalled_group = Health {
+        let health_with_stalled_group = ClusterHealth {
             unavailable_groups: vec![MetaGroupId(1)],
             ..healthy_cluster()
         };

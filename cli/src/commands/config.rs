@@ -158,12 +158,12 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
     let first_gateway_host_index =
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
-    let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
-    let quoted_disk_dirs: Vec<String> = disks.iter().map(|dir| toml_string(dir.trim())).collect();
+    let quote_as_toml = |text: &str| toml::Value::String(text.to_owned()).to_string();
+    let quoted_disk_dirs: Vec<String> = disks.iter().map(|dir| quote_as_toml(dir.trim())).collect();
     let capacity_line = match capacity {
         Some(size) => {
             config::parse_capacity(size).context("invalid --capacity")?;
-            format!("capacity = {}", toml_string(size))
+            format!("capacity = {}", quote_as_toml(size))
         }
         None => "# capacity = \"18TB\"    # of each disk; by default, the size of its file system"
             .to_owned(),
@@ -198,7 +198,7 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     for (name, host_index) in host_names.iter().zip(0..) {
         config_text += &format!(
             "\n[[host]]\nname = {}\nid = {}\nnode = true\n",
-            toml_string(name),
+            quote_as_toml(name),
             host_index + 1
         );
         config_text += if host_index < replica_count {
@@ -223,7 +223,7 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
         &cluster_key_path,
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
-    config::write_private(
+    config::write_private_toml(
         &credentials_path,
         &Credentials {
             access_key: generate_access_key(),
@@ -240,13 +240,16 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     ));
     warn_if_low_fault_tolerance(&disks_per_node, replica_count);
     if *json {
-        let files = [
+        let created_paths = [
             config_path,
             cluster_key_path,
             master_key_path,
             credentials_path,
         ];
-        println!("{:#}", json!({ "files": files, "processes": processes }));
+        println!(
+            "{:#}",
+            json!({ "files": created_paths, "processes": processes })
+        );
     }
     Ok(())
 }
@@ -303,8 +306,8 @@ impl ProcessSummary {
                 Some(toml::Value::Array(endpoints)) => endpoints.iter().collect(),
                 address => Vec::from_iter(address),
             };
-            let texts = values.into_iter().filter_map(toml::Value::as_str);
-            texts.map(str::to_owned).collect()
+            let addresses = values.into_iter().filter_map(toml::Value::as_str);
+            addresses.map(str::to_owned).collect()
         };
         Self {
             host: host.to_owned(),
@@ -336,14 +339,14 @@ fn validate_hosts(
 ) -> Result<Vec<ProcessSummary>> {
     let (mut processes, mut host_by_kind_and_id) = (Vec::new(), BTreeMap::new());
     for host in &shared_config.hosts {
-        let mut listeners = Vec::new();
+        let mut listen_addresses = Vec::new();
         for role in host.roles() {
             let options = load_options(host, role)?;
             let process_config = parse_options(role, options.clone())?;
             process_config
                 .validate_options()
                 .with_context(|| format!("invalid {role} options for host {}", host.name))?;
-            listeners.extend(process_config.tcp_listen_addresses());
+            listen_addresses.extend(process_config.tcp_listen_addresses());
             let disk_entries = options
                 .get("target")
                 .and_then(toml::Value::as_array)
@@ -371,7 +374,7 @@ fn validate_hosts(
             }
             processes.push(ProcessSummary::new(&host.name, role, &options));
         }
-        reject_port_conflicts(&listeners).with_context(|| host.name.clone())?;
+        reject_port_conflicts(&listen_addresses).with_context(|| host.name.clone())?;
     }
     Ok(processes)
 }
@@ -388,10 +391,11 @@ fn check_config(arguments: &CheckArguments) -> Result<()> {
         std::path::absolute(file)?.parent() == Path::new(config::DEFAULT_SHARED_FILE_PATH).parent();
     let wants_local_checks = *local || host.is_some();
     let validate_on_this_machine = |role, host: Option<&str>| {
-        let result = parse_options(role, effective_options(role, file, host)?)?.validate_host(file);
+        let result =
+            parse_options(role, effective_options(role, file, host)?)?.validate_on_host(file);
         result.with_context(|| format!("the {role} process cannot start on this machine"))
     };
-    let processes = if SharedConfig::is_shared(&table) {
+    let processes = if SharedConfig::is_shared_file(&table) {
         let shared_config = SharedConfig::from_table(table)
             .map_err(|error| config::with_hints(error, file))
             .with_context(error_context)?;
@@ -460,14 +464,14 @@ fn print_processes(processes: &[ProcessSummary]) {
             .disks
             .map(|count| count.to_string())
             .unwrap_or_default();
-        let mut addresses = process.listen.join("  ");
+        let mut addresses_text = process.listen.join("  ");
         if !process.client_listen.is_empty() {
-            addresses += &format!("  direct reads: {}", process.client_listen.join("  "));
+            addresses_text += &format!("  direct reads: {}", process.client_listen.join("  "));
         }
         vec![
             process.host.clone(),
             process.role.to_owned(),
-            addresses,
+            addresses_text,
             disk_count_text,
         ]
     };

@@ -16,10 +16,10 @@ pub struct HostNames(BTreeMap<NodeId, String>);
 
 impl HostNames {
     pub fn load(session: &Session, config: &Config) -> Self {
-        let parse_joined_host = |(id, section): (u32, String)| {
+        let parse_joined_host = |(node_id, section): (u32, String)| {
             let table: toml::Table = section.parse().ok()?;
             Some((
-                NodeId(id),
+                NodeId(node_id),
                 table.get("host")?.get(0)?.get("name")?.as_str()?.to_owned(),
             ))
         };
@@ -31,8 +31,8 @@ impl HostNames {
         if let Some(Ok(shared_config)) = config_table.map(SharedConfig::from_table) {
             name_by_node.extend(
                 shared_config
-                    .nodes()
-                    .map(|(id, name)| (NodeId(id), name.to_owned())),
+                    .node_ids_and_names()
+                    .map(|(node_id, name)| (NodeId(node_id), name.to_owned())),
             );
         }
         Self(name_by_node)
@@ -40,7 +40,7 @@ impl HostNames {
 
     /// Returns the name of a node's host. Falls back to the host name or IP address in the node's
     /// registered endpoints.
-    pub fn host_of(&self, id: NodeId, node: &Node) -> Option<String> {
+    pub fn host_of(&self, node_id: NodeId, node: &Node) -> Option<String> {
         let host_of_endpoint = |endpoint_text: &String| match endpoint_text
             .parse::<AdvertisedEndpoint>()
             .ok()?
@@ -50,7 +50,7 @@ impl HostNames {
             endpoint => endpoint.ip().map(|ip| ip.to_string()),
         };
         self.0
-            .get(&id)
+            .get(&node_id)
             .cloned()
             .or_else(|| node.endpoints.iter().find_map(host_of_endpoint))
     }
@@ -60,10 +60,10 @@ impl HostNames {
         let is_separator = |character: char| " ,;:()".contains(character);
         let annotate_word = |word_with_separator: &str| {
             let word = word_with_separator.trim_end_matches(is_separator);
-            let id = word
+            let node_id = word
                 .strip_prefix('n')
                 .and_then(|digits| digits.parse().ok());
-            match id.and_then(|id| self.0.get(&NodeId(id))) {
+            match node_id.and_then(|id| self.0.get(&NodeId(id))) {
                 Some(name) => word_with_separator.replacen(word, &format!("{word} on {name}"), 1),
                 None => word_with_separator.to_owned(),
             }

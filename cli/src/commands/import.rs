@@ -173,8 +173,8 @@ fn buckets_with_cancelled_import(config: &Config) -> Vec<BucketName> {
     let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
     buckets
         .keys()
-        .filter(|id| ImportSettings::for_cancelled_import(config, **id).is_some())
-        .filter_map(|id| config.bucket_by_id(*id))
+        .filter(|bucket_id| ImportSettings::for_cancelled_import(config, **bucket_id).is_some())
+        .filter_map(|bucket_id| config.bucket_by_id(*bucket_id))
         .map(|bucket| bucket.name.clone())
         .collect()
 }
@@ -184,21 +184,21 @@ async fn find_import(gateway: &Gateway, bucket_name: &BucketName) -> Result<Impo
     let import = config
         .buckets
         .get(bucket_name)
-        .and_then(|bucket| gateway.import(bucket.id));
+        .and_then(|bucket| gateway.import_for_bucket(bucket.id));
     import.with_context(|| format!("the bucket {bucket_name} is not being imported"))
 }
 
 async fn show_status(
     session: &Session,
-    bucket: Option<&BucketName>,
+    bucket_name: Option<&BucketName>,
     should_wait: bool,
 ) -> Result<()> {
     let metadata = session.metadata().await?;
-    let imports = loop {
+    let import_statuses = loop {
         metadata.refresh_config().await?;
-        let mut imports = imports::fetch(&metadata).await;
-        imports.retain(|import| bucket.is_none_or(|bucket| *bucket == import.bucket));
-        match imports
+        let mut import_statuses = imports::fetch_statuses(&metadata).await;
+        import_statuses.retain(|import| bucket_name.is_none_or(|bucket| *bucket == import.bucket));
+        match import_statuses
             .iter()
             .find(|import| should_wait && !import.progress.copy_scan.is_done)
         {
@@ -209,53 +209,55 @@ async fn show_status(
                         .unwrap_or_else(|| import.to_text())
                 });
             }
-            None => break imports,
+            None => break import_statuses,
         }
         tokio::time::sleep(WAIT_POLL_INTERVAL).await;
     };
     let mut cancelled_buckets = buckets_with_cancelled_import(&metadata.config());
-    cancelled_buckets.retain(|name| bucket.is_none_or(|bucket| bucket == name));
+    cancelled_buckets.retain(|name| bucket_name.is_none_or(|bucket| bucket == name));
     for name in &cancelled_buckets {
         session.print(format!(
             "import into {name}: cancelled\n  {}",
             recorded_deletions_notice(name)
         ));
     }
-    match bucket {
-        Some(bucket) if imports.is_empty() && cancelled_buckets.is_empty() => {
+    match bucket_name {
+        Some(bucket) if import_statuses.is_empty() && cancelled_buckets.is_empty() => {
             bail!("the bucket {bucket} is not being imported")
         }
-        None if imports.is_empty() => outln!(session, "no bucket is being imported"),
-        _ => imports
+        None if import_statuses.is_empty() => outln!(session, "no bucket is being imported"),
+        _ => import_statuses
             .iter()
             .for_each(|import| print_status(session, import)),
     }
     session.set_result(json!({
-        "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
+        "imports": import_statuses.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
         "cancelled": cancelled_buckets.iter().map(BucketName::as_str).collect::<Vec<_>>(),
     }));
-    let is_incomplete = imports.iter().any(|import| import.state() == "incomplete")
-        || (bucket.is_some() && imports.is_empty());
+    let is_incomplete = import_statuses
+        .iter()
+        .any(|import| import.state_label() == "incomplete")
+        || (bucket_name.is_some() && import_statuses.is_empty());
     if should_wait && is_incomplete {
         return Err(CheckFailed.into());
     }
     Ok(())
 }
 
-fn print_status(session: &Session, import: &ImportStatus) {
-    let progress = &import.progress;
-    session.print(import.to_text());
-    if let Some(problem) = import.describe_problem() {
+fn print_status(session: &Session, import_status: &ImportStatus) {
+    let progress = &import_status.progress;
+    session.print(import_status.to_text());
+    if let Some(problem) = import_status.describe_problem() {
         outln!(session, "  {problem}");
     }
     for (key, reason) in &progress.failures {
         outln!(session, "  {}: {reason}", escape_unprintable(key));
     }
-    if import.state() == "copied" {
+    if import_status.state_label() == "copied" {
         outln!(
             session,
             "  once no client uses the source, run `tenfour import finish --bucket {}`",
-            import.bucket
+            import_status.bucket
         );
     }
 }
@@ -304,32 +306,32 @@ fn summarize_comparison(comparison: &ImportComparison) -> String {
 }
 
 async fn finish_bucket_import(session: &Session, import: &Import) -> Result<()> {
-    let bucket = &import.bucket.name;
-    let progress = import.progress().await?;
+    let bucket_name = &import.bucket.name;
+    let progress = import.current_pass_progress().await?;
     if !progress.copy_scan.is_done {
         bail!(
-            "the import into {bucket} is still copying; wait with `tenfour import status --wait`"
+            "the import into {bucket_name} is still copying; wait with `tenfour import status --wait`"
         );
     }
-    if progress.counted.version_count > progress.copy_scan.version_count {
+    if progress.count_scan.version_count > progress.copy_scan.version_count {
         bail!(
             "the import counted {} versions at the source, but found only {} while copying; check \
              whether objects were deleted from the source, then run `tenfour import start` again",
-            progress.counted.version_count,
+            progress.count_scan.version_count,
             progress.copy_scan.version_count
         );
     }
     let comparison = verify_and_print(session, import, false).await?;
     if !comparison.has_no_problems() {
         bail!(
-            "the import into {bucket} is incomplete: run `tenfour import start` again to retry. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
+            "the import into {bucket_name} is incomplete: run `tenfour import start` again to retry. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
         );
     }
     import.detach_from_source().await?;
     disable_tombstones(&*import.backend, &import.metadata, import.bucket.id).await?;
     outln!(
         session,
-        "finished the import into {bucket}; the source is no longer used"
+        "finished the import into {bucket_name}; the source is no longer used"
     );
     session.set_result(json!(comparison));
     Ok(())

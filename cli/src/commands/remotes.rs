@@ -72,15 +72,15 @@ pub async fn run(session: &Session, command: RemoteCommand) -> Result<()> {
 }
 
 async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
-    let (name, metadata) = (&arguments.name, session.metadata().await?);
+    let (remote_name, metadata) = (&arguments.name, session.metadata().await?);
     if metadata.refresh_level().await?.level < REMOTE_STORES_LEVEL {
         bail!(
             "remotes need feature level {REMOTE_STORES_LEVEL}: finish the upgrade first (see `tenfour admin level`)"
         );
     }
     let config = metadata.refresh_config().await?;
-    if Remote::find(&config, name).is_some() && !arguments.replace {
-        bail!("the remote {name:?} already exists; pass --replace to change it");
+    if Remote::find(&config, remote_name).is_some() && !arguments.replace {
+        bail!("the remote {remote_name:?} already exists; pass --replace to change it");
     }
     let endpoint = Endpoint {
         is_virtual_hosted: arguments.virtual_hosted,
@@ -93,14 +93,21 @@ async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
     };
     let key_manager =
         KeyManager::for_cluster(metadata.clone(), arguments.master_keys.load(session)?)?;
-    let remote = Remote::new(name, endpoint, &arguments.secret_key, &key_manager, &config).await?;
+    let remote = Remote::new(
+        remote_name,
+        endpoint,
+        &arguments.secret_key,
+        &key_manager,
+        &config,
+    )
+    .await?;
     let url = &remote.endpoint.url;
-    check_credentials(&remote.connect(&key_manager, &config).await?)
+    check_credentials(&remote.create_client(&key_manager, &config).await?)
         .await
         .map_err(|error| {
             anyhow!(
                 "failed to verify the credentials with {url}: {error}{}",
-                connection_hint(url, &error)
+                tls_error_hint(url, &error)
             )
         })?;
     remote.save(&metadata).await?;
@@ -110,8 +117,8 @@ async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
             "warning: {url} does not use TLS, so objects cross the network unencrypted"
         );
     }
-    outln!(session, "added the remote {name} ({url})");
-    session.set_result(json!({ "name": name, "url": url }));
+    outln!(session, "added the remote {remote_name} ({url})");
+    session.set_result(json!({ "name": remote_name, "url": url }));
     Ok(())
 }
 
@@ -119,14 +126,14 @@ async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
     match client.request(Method::GET, "", "").send().await {
         // The credentials are valid, but lack permission to list buckets. Accept them, since they
         // may be restricted to specific buckets.
-        Err(RemoteError::Status { code, .. }) if code == "AccessDenied" => Ok(()),
+        Err(RemoteError::ErrorResponse { code, .. }) if code == "AccessDenied" => Ok(()),
         result => result.map(drop),
     }
 }
 
 /// Returns advice about a common TLS mistake, to append to the error message. Returns an empty
 /// string if the error suggests no such mistake.
-fn connection_hint(url: &str, error: &RemoteError) -> &'static str {
+fn tls_error_hint(url: &str, error: &RemoteError) -> &'static str {
     match error {
         RemoteError::Unreachable(reason) if reason.contains("UnknownIssuer") => {
             "; pass the certificate of its CA with --ca-file"
@@ -137,7 +144,7 @@ fn connection_hint(url: &str, error: &RemoteError) -> &'static str {
         RemoteError::Unreachable(reason) if reason.contains("InvalidContentType") => {
             "; the server does not seem to use TLS, so try http://"
         }
-        RemoteError::Status {
+        RemoteError::ErrorResponse {
             status: 400, code, ..
         } if code.is_empty() && url.starts_with("http:") => {
             "; the server may require TLS, so try https://"
@@ -175,17 +182,17 @@ async fn list_remotes(session: &Session) -> Result<()> {
     Ok(())
 }
 
-async fn remove_remote(session: &Session, name: &str) -> Result<()> {
+async fn remove_remote(session: &Session, remote_name: &str) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
-    let remote = Remote::find(&config, name)
-        .with_context(|| format!("there is no remote named {name:?}"))?;
-    if let Some(bucket) = remote.linked_buckets(&config).first() {
+    let remote = Remote::find(&config, remote_name)
+        .with_context(|| format!("there is no remote named {remote_name:?}"))?;
+    if let Some(bucket_name) = remote.linked_buckets(&config).first() {
         bail!(
-            "the bucket {bucket} uses the remote {name}: end the bucket's import or replication first"
+            "the bucket {bucket_name} uses the remote {remote_name}: end the bucket's import or replication first"
         );
     }
     remote.remove(&metadata).await?;
-    outln!(session, "removed the remote {name}");
+    outln!(session, "removed the remote {remote_name}");
     Ok(())
 }

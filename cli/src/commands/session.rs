@@ -18,7 +18,7 @@ use tenfour_daemon::config::{ClusterSection, read_gateway_key_settings};
 use tenfour_daemon::connect::{ClusterLocation, connect, connect_with_retry};
 use tenfour_daemon::exporter::gateway_metrics_sockets;
 use tenfour_daemon::internal_gateway::with_gateway;
-use tenfour_daemon::local::layout::counter_sockets;
+use tenfour_daemon::local::layout::metrics_sockets;
 use tenfour_daemon::process::gateway::GatewayCommandContext;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_daemon::table;
@@ -41,7 +41,7 @@ macro_rules! outln {
 }
 /// Like `eprintln!`, but sends a notice through a session.
 macro_rules! noteln {
-    ($session:expr, $($arguments:tt)*) => { $session.notice(format!($($arguments)*)) };
+    ($session:expr, $($arguments:tt)*) => { $session.send_notice(format!($($arguments)*)) };
 }
 pub(crate) use {noteln, outln};
 
@@ -99,7 +99,7 @@ impl Session {
     }
 
     /// Sends a notice, which the CLI prints to standard error.
-    pub fn notice(&self, text: impl Into<String>) {
+    pub fn send_notice(&self, text: impl Into<String>) {
         (self.0.event_sink)(CommandEvent::Notice(text.into()));
     }
 
@@ -108,7 +108,7 @@ impl Session {
         let mut output = self.lock_output();
         if output
             .last_progress_at
-            .is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL)
+            .is_none_or(|reported_at| reported_at.elapsed() >= PROGRESS_INTERVAL)
         {
             output.last_progress_at = Some(Instant::now());
             drop(output);
@@ -125,14 +125,14 @@ impl Session {
 
     /// Ends a command's output and resets it, so that the session can run another command. If the
     /// command succeeded without calling `set_result`, sends its text lines as the JSON result.
-    pub fn finish(&self, has_succeeded: bool) {
+    pub fn finish_command(&self, has_succeeded: bool) {
         let OutputState {
-            text_lines: lines,
-            has_json_result: has_result,
+            text_lines,
+            has_json_result,
             ..
         } = std::mem::take(&mut *self.lock_output());
-        if has_succeeded && !has_result {
-            (self.0.event_sink)(CommandEvent::Result(json!({ "messages": lines })));
+        if has_succeeded && !has_json_result {
+            (self.0.event_sink)(CommandEvent::Result(json!({ "messages": text_lines })));
         }
     }
 
@@ -154,7 +154,10 @@ impl Session {
     /// Returns the directory of the cluster, if `tenfour up` runs it on the operator's machine.
     pub fn local_cluster_dir(&self) -> Option<&Path> {
         match &self.0.access {
-            ClusterAccess::Direct(ClusterLocation { data, config: None }) => Some(data),
+            ClusterAccess::Direct(ClusterLocation {
+                data_dir,
+                config_path: None,
+            }) => Some(data_dir),
             _ => None,
         }
     }
@@ -162,14 +165,14 @@ impl Session {
     /// Returns the configuration file through which the cluster is reached.
     pub fn config_path(&self) -> Option<&Path> {
         match &self.0.access {
-            ClusterAccess::Direct(cluster) => cluster.config.as_deref(),
+            ClusterAccess::Direct(location) => location.config_path.as_deref(),
             ClusterAccess::Gateway(gateway_context, _) => Some(&gateway_context.config_path),
         }
     }
 
     pub fn cluster_section(&self) -> Result<ClusterSection> {
         match &self.0.access {
-            ClusterAccess::Direct(cluster) => cluster.load_cluster_section(),
+            ClusterAccess::Direct(location) => location.load_cluster_section(),
             ClusterAccess::Gateway(gateway_context, _) => Ok(gateway_context.cluster.clone()),
         }
     }
@@ -202,21 +205,21 @@ impl Session {
     /// host's gateway configuration file. In that case `master_key_file`, if given, replaces the
     /// configured master key file.
     pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
-        let cluster = match &self.0.access {
-            ClusterAccess::Direct(cluster) => cluster,
+        let location = match &self.0.access {
+            ClusterAccess::Direct(location) => location,
             ClusterAccess::Gateway(gateway_context, _) => return Ok(gateway_context.keys.clone()),
         };
-        let single_machine_config_path = || cluster.data.join("gateway-1").join("config.toml");
+        let single_machine_config_path = || location.data_dir.join("gateway-1").join("config.toml");
         let mut key_settings = read_gateway_key_settings(
-            &cluster
-                .config
+            &location
+                .config_path
                 .clone()
                 .unwrap_or_else(single_machine_config_path),
         )?;
         key_settings.master_key_file = master_key_file
             .map(Path::to_owned)
             .or(key_settings.master_key_file);
-        key_settings.config()
+        key_settings.load_keys_config()
     }
 
     /// Runs `work` with the gateway that executes the command. Outside a gateway, starts a
@@ -230,11 +233,11 @@ impl Session {
         if let ClusterAccess::Gateway(gateway_context, _) = &self.0.access {
             return work(&gateway_context.gateway).await;
         }
-        let cluster_config = self.cluster_section()?;
+        let cluster_section = self.cluster_section()?;
         let default_config = GatewayConfig::new(
-            cluster_config.cluster_id()?,
-            cluster_config.cluster_key()?,
-            cluster_config.metadata.clone(),
+            cluster_section.cluster_id()?,
+            cluster_section.read_cluster_key()?,
+            cluster_section.metadata.clone(),
         );
         with_gateway(
             GatewayConfig {
@@ -260,7 +263,7 @@ impl Session {
                         .collect(),
                 )
             }
-            (_, Some(dir)) => counters::read_totals(&counter_sockets(dir)?).await,
+            (_, Some(dir)) => counters::read_totals(&metrics_sockets(dir)?).await,
             (_, None) => None,
         })
     }
@@ -270,12 +273,12 @@ impl Session {
     pub async fn request_metrics(&self) -> BTreeMap<String, RequestMetrics> {
         match &self.0.access {
             ClusterAccess::Gateway(gateway_context, _) => [(
-                gateway_context.name.clone(),
+                gateway_context.gateway_name.clone(),
                 gateway_context.gateway.counters().requests.metrics(),
             )]
             .into(),
-            ClusterAccess::Direct(cluster) => {
-                let sockets = gateway_metrics_sockets(cluster).unwrap_or_default();
+            ClusterAccess::Direct(location) => {
+                let sockets = gateway_metrics_sockets(location).unwrap_or_default();
                 counters::read_request_metrics(&sockets)
                     .await
                     .into_iter()
@@ -286,11 +289,11 @@ impl Session {
 
     /// Prompts the operator for a line of input. Fails inside a gateway, which has no terminal. The
     /// error then tells the caller to pass `confirm_flag` instead.
-    pub fn prompt(&self, question: &str, confirm_flag: &str) -> Result<String> {
+    pub fn prompt(&self, prompt_text: &str, confirm_flag: &str) -> Result<String> {
         if self.is_in_gateway() {
             bail!("nothing was changed; to confirm, run the command again with {confirm_flag}");
         }
-        eprint!("{question}");
+        eprint!("{prompt_text}");
         let mut line = String::new();
         std::io::stdin().read_line(&mut line)?;
         Ok(line.trim().to_owned())

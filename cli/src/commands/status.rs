@@ -22,7 +22,7 @@ use tenfour_placement::{Node, NodeState};
 use tenfour_report::disks::describe_offline_disks;
 use tenfour_report::health::node_state_label;
 use tenfour_report::metadata_groups::{MetadataGroupHealth, health_per_group};
-use tenfour_report::model::Health;
+use tenfour_report::model::ClusterHealth;
 use tenfour_report::overview::{Overview, ScanDepth};
 use tenfour_report::space::SpaceUsage;
 use tenfour_report::verdict::Verdict;
@@ -54,12 +54,12 @@ pub struct StatusArguments {
 impl StatusArguments {
     /// Returns what `--check` and `--check-disks` require, if either is given.
     pub(super) fn required_tolerance(&self) -> Option<check::RequiredTolerance> {
-        let (nodes, disks) = (self.check_nodes.unwrap_or(0), self.check_disks);
+        let (node_failures, disk_failures) = (self.check_nodes.unwrap_or(0), self.check_disks);
         self.check_nodes
-            .or(disks)
+            .or(disk_failures)
             .map(|_| check::RequiredTolerance {
-                node_failures: nodes,
-                disk_failures: disks,
+                node_failures,
+                disk_failures,
             })
     }
 }
@@ -75,9 +75,9 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     // Scripts written for earlier releases parse the counter tables in the output of `tenfour
     // status --data DIR`. So print the tables for a local cluster whenever the output is not a
     // terminal.
-    let is_read_by_script = session.local_cluster_dir().is_some() && !stdout().is_terminal();
+    let may_be_read_by_script = session.local_cluster_dir().is_some() && !stdout().is_terminal();
     if let Some(counters) = &report.counters
-        && (arguments.verbose || is_read_by_script)
+        && (arguments.verbose || may_be_read_by_script)
     {
         print_counter_tables(session, counters);
     }
@@ -116,28 +116,28 @@ impl StatusReport {
 
     fn print(&self, session: &Session) {
         let overview = &self.overview;
-        let Health {
+        let ClusterHealth {
             status,
             effective_map,
             ..
         } = &overview.health;
-        let map = &status.map;
+        let cluster_map = &status.map;
         print_health(session, &overview.health, &self.host_names);
         outln!(
             session,
             "cluster {}   epoch {}   {}",
             status.cluster,
-            map.epoch.0,
+            cluster_map.epoch.0,
             level::to_text(&overview.feature_level)
         );
         outln!(
             session,
             "placement groups at full width: {} of {}",
             effective_map.healthy_group_count(),
-            map.groups.len()
+            cluster_map.groups.len()
         );
-        session.print(stripes::to_text(&overview.health.stripes));
-        session.print(overview.health.shapes.to_text(map));
+        session.print(stripes::to_text(&overview.health.stripe_redundancy));
+        session.print(overview.health.shapes.to_text(cluster_map));
         session.print(space::to_text(status));
         session.print(repair::to_text(status));
         session.print(garbage::to_text(status));
@@ -148,17 +148,17 @@ impl StatusReport {
             session.print(line);
         }
         session.print(backups::to_text(&overview.backups));
-        session.print(scrub::to_text(&scrub::sum(status)));
+        session.print(scrub::to_text(&scrub::total_progress(status)));
         session.print(overview.remaining_moves.to_text());
-        if let Some(lifecycle) = overview.lifecycle.to_text(iso_date) {
-            outln!(session, "{lifecycle}");
+        if let Some(lifecycle_text) = overview.lifecycle.to_text(iso_date) {
+            outln!(session, "{lifecycle_text}");
         }
         for import in &overview.health.imports {
             session.print(import.to_text());
         }
         splitting::to_text(&overview.splits)
             .iter()
-            .for_each(|split| outln!(session, "{split}"));
+            .for_each(|line| outln!(session, "{line}"));
         locations::to_text(overview.group_locations.as_ref())
             .iter()
             .for_each(|line| outln!(session, "{line}"));
@@ -187,32 +187,37 @@ impl StatusReport {
 
     fn print_nodes(&self, session: &Session) {
         let health = &self.overview.health;
-        let Health {
+        let ClusterHealth {
             status,
             effective_map,
             ..
         } = health;
-        let map = &status.map;
-        let format_row = |(id, node): (&NodeId, &Node)| {
-            let reported_disks = status.disks.get(id).map(Vec::as_slice).unwrap_or_default();
+        let cluster_map = &status.map;
+        let format_row = |(node_id, node): (&NodeId, &Node)| {
+            let reported_disks = status
+                .disks
+                .get(node_id)
+                .map(Vec::as_slice)
+                .unwrap_or_default();
             let is_lost_and_unreported = |disk_id: DiskId| {
-                map.is_lost(disk_id) && !reported_disks.iter().any(|disk| disk.disk == disk_id)
+                cluster_map.is_lost(disk_id)
+                    && !reported_disks.iter().any(|disk| disk.disk == disk_id)
             };
-            let node_disks = map.disks.iter().filter(|(disk_id, disk_info)| {
-                disk_info.node == *id && !is_lost_and_unreported(**disk_id)
+            let node_disks = cluster_map.disks.iter().filter(|(disk_id, disk_info)| {
+                disk_info.node == *node_id && !is_lost_and_unreported(**disk_id)
             });
             let (usable_disks, unusable_disks): (Vec<_>, Vec<_>) =
                 node_disks.partition(|(disk_id, _)| effective_map.is_usable(**disk_id));
             let heartbeat_age_text = status
                 .node_silence_ms
-                .get(id)
+                .get(node_id)
                 .map_or("-".to_owned(), |silent_ms| format!("{silent_ms} ms"));
             vec![
-                id.to_string(),
-                if health.is_suspected(*id) {
+                node_id.to_string(),
+                if health.is_suspected(*node_id) {
                     "suspect"
                 } else {
-                    node_state_label(map, *id)
+                    node_state_label(cluster_map, *node_id)
                 }
                 .to_owned(),
                 format!(
@@ -220,14 +225,14 @@ impl StatusReport {
                     usable_disks.len(),
                     usable_disks.len() + unusable_disks.len()
                 ),
-                SpaceUsage::for_node(status, *id)
+                SpaceUsage::for_node(status, *node_id)
                     .used_percent()
                     .map_or("-".to_owned(), |percent| format!("{percent:.1}")),
                 heartbeat_age_text,
                 node.rack.clone(),
                 node.endpoints.join(" "),
                 self.host_names
-                    .host_of(*id, node)
+                    .host_of(*node_id, node)
                     .unwrap_or_else(|| "-".to_owned()),
             ]
         };
@@ -242,19 +247,19 @@ impl StatusReport {
                 "endpoints",
                 "host",
             ],
-            &map.nodes.iter().map(format_row).collect::<Vec<_>>(),
+            &cluster_map.nodes.iter().map(format_row).collect::<Vec<_>>(),
         );
     }
 
     fn print_metadata_groups(&self, session: &Session) {
-        let format_row = |group: MetadataGroupHealth| {
+        let format_row = |group_health: MetadataGroupHealth| {
             vec![
-                group.group.to_string(),
-                group.leader_text(),
-                group.term.to_string(),
-                group.applied_index.to_string(),
-                group.voters_text(),
-                group.tolerated_failures().to_string(),
+                group_health.group.to_string(),
+                group_health.leader_text(),
+                group_health.term.to_string(),
+                group_health.applied_index.to_string(),
+                group_health.voters_text(),
+                group_health.tolerated_failures().to_string(),
             ]
         };
         session.print_table(
@@ -282,40 +287,40 @@ impl StatusReport {
         let mut json = self.overview.as_json();
         json["encryption_keys"] = Keyring::from_config(&self.config).metadata_json();
         let nodes = &self.overview.health.status.map.nodes;
-        for (node_json, (id, node)) in json["nodes"]
+        for (node_json, (node_id, node)) in json["nodes"]
             .as_array_mut()
             .into_iter()
             .flatten()
             .zip(nodes)
         {
-            node_json["host"] = json!(self.host_names.host_of(*id, node));
+            node_json["host"] = json!(self.host_names.host_of(*node_id, node));
         }
         json["gateways"] = json!(self.counters);
         json
     }
 }
 
-fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
+fn print_health(session: &Session, health: &ClusterHealth, host_names: &HostNames) {
     let Verdict {
-        worst_severity: severity,
+        worst_severity,
         summary,
-        other_findings: findings,
+        other_findings,
         details,
     } = Verdict::new(health);
     outln!(
         session,
         "health: {}: {}",
-        severity.name(),
+        worst_severity.name(),
         host_names.append_host_names(&summary)
     );
-    findings
+    other_findings
         .iter()
         .for_each(|finding| outln!(session, "  {finding}"));
     details
         .iter()
         .for_each(|line| session.print(host_names.append_host_names(line)));
     let describe_tolerance =
-        |component_name: &str, tolerated_count: Option<usize>| match tolerated_count {
+        |component_name: &str, tolerated_failures: Option<usize>| match tolerated_failures {
             _ if health.effective_map.groups.is_empty() => {
                 "no placement groups exist yet".to_owned()
             }
@@ -331,7 +336,7 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
         .count();
     let (tolerated_node_failures, tolerated_disk_failures) = health
         .tolerance
-        .map(|tolerance| (tolerance.nodes, tolerance.disks))
+        .map(|tolerance| (tolerance.node_losses, tolerance.disk_losses))
         .unzip();
     outln!(
         session,
@@ -354,19 +359,20 @@ fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");
     let transport_rows = ["verbs", "shm", "tcp"].map(|transport_name| {
-        let transport_counter = |suffix: &str| counter_value(&format!("{transport_name}_{suffix}"));
-        let format_mib = |suffix: &str| {
+        let transport_counter =
+            |name_suffix: &str| counter_value(&format!("{transport_name}_{name_suffix}"));
+        let format_counter_as_mib = |name_suffix: &str| {
             format!(
                 "{:.1}",
-                transport_counter(suffix) as f64 / f64::from(1 << 20)
+                transport_counter(name_suffix) as f64 / f64::from(1 << 20)
             )
         };
         vec![
             transport_name.to_owned(),
             transport_counter("stored_shards").to_string(),
-            format_mib("stored_bytes"),
+            format_counter_as_mib("stored_bytes"),
             transport_counter("fetched_shards").to_string(),
-            format_mib("fetched_bytes"),
+            format_counter_as_mib("fetched_bytes"),
         ]
     });
     session.print_table(

@@ -145,7 +145,7 @@ impl UpArguments {
         }
         let total_cache_size =
             tenfour_daemon::config::parse_cache_size("auto").map_err(anyhow::Error::msg)?;
-        Ok(ByteSize::mib(
+        Ok(ByteSize::from_mib(
             (total_cache_size.0 >> 20) / u64::from(self.gateways),
         ))
     }
@@ -162,27 +162,27 @@ impl UpArguments {
             region: self.region.clone(),
             domain: Some(self.domain.clone()).filter(|domain| !domain.is_empty()),
             fabric: self.fabric.clone(),
-            etag: self.etag.clone(),
+            etag_algorithm: self.etag.clone(),
             codec: self.codec.clone(),
-            cache: self.cache_per_gateway()?,
+            cache_size: self.cache_per_gateway()?,
             credentials: validate_root_credentials(
                 self.access_key.as_deref(),
                 self.secret_key.as_deref(),
             )?,
-            segment: self.segment,
+            segment_size: self.segment,
             metadata_backup_every: self.metadata_backup_every,
             lifecycle_day: Period(validate_lifecycle_day(self.lifecycle_day)?),
             encrypt: self.encrypt,
             sse_c_without_tls: self.sse_c_without_tls,
-            sigv2: self.sigv2.clone(),
-            events: self.read_notification_targets()?,
+            sigv2_mode: self.sigv2.clone(),
+            event_destinations: self.read_notification_targets()?,
             kms: self
                 .kms
                 .as_deref()
                 .map(read_kms_file)
                 .transpose()?
                 .unwrap_or_default(),
-            audit_log: self
+            audit_log_path: self
                 .audit_log
                 .as_deref()
                 .map(std::path::absolute)
@@ -198,10 +198,10 @@ impl UpArguments {
     /// Reads and validates the targets for bucket notifications. Makes the paths of their token
     /// files absolute, because the gateway processes will open those files.
     fn read_notification_targets(&self) -> Result<Vec<EventsSection>> {
-        let Some(file) = &self.events else {
+        let Some(events_path) = &self.events else {
             return Ok(Vec::new());
         };
-        let mut targets = config::read::<EventsFile>(file)?.events;
+        let mut targets = config::read_toml_file::<EventsFile>(events_path)?.events;
         for target in &mut targets {
             target.token_file = target
                 .token_file
@@ -216,16 +216,17 @@ impl UpArguments {
     /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because a
     /// certificate renewal may point them at new files.
     fn validate_tls_files(&self) -> Result<Option<TlsFiles>> {
-        let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else {
+        let (Some(certificate_path), Some(key_path)) = (&self.tls_certificate, &self.tls_key)
+        else {
             return Ok(None);
         };
-        let [certificate, key] = [certificate, key].map(std::path::absolute);
-        let files = TlsFiles {
-            certificate: certificate?,
-            key: key?,
+        let [certificate_path, key_path] = [certificate_path, key_path].map(std::path::absolute);
+        let tls_files = TlsFiles {
+            certificate: certificate_path?,
+            key: key_path?,
         };
-        files.check()?;
-        Ok(Some(files))
+        tls_files.check()?;
+        Ok(Some(tls_files))
     }
 }
 
@@ -244,7 +245,7 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
     if let Some(level) = arguments.level {
         Level(level).set_process_max();
     }
-    codec::check_available(&arguments.codec)?;
+    codec::check_codec_available(&arguments.codec)?;
     report_info(&format!(
         "starting a cluster in {} …",
         arguments.data.display()
@@ -265,7 +266,7 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
 fn print_welcome(cluster: &LocalCluster) {
     let credentials = cluster.credentials();
     let region = &cluster.layout.plan.region;
-    let endpoints = cluster.endpoints();
+    let endpoints = cluster.s3_endpoints();
     let first_endpoint = endpoints.first().map_or("", String::as_str);
     let rdma_endpoints = cluster.rdma_endpoints().join("  ");
     let rdma_line = if rdma_endpoints.is_empty() {
@@ -279,7 +280,7 @@ fn print_welcome(cluster: &LocalCluster) {
         .map_or_else(String::new, |address| {
             format!(
                 "  console     {}\n",
-                console::url(address, first_endpoint.starts_with("https:"))
+                console::format_url(address, first_endpoint.starts_with("https:"))
             )
         });
     // Ignore write errors: a closed stdout must not stop the cluster.
@@ -298,10 +299,10 @@ fn print_welcome(cluster: &LocalCluster) {
         endpoints.join("  "),
         credentials.access_key,
         credentials.secret_key,
-        cluster.layout.root.display(),
+        cluster.layout.cluster_dir.display(),
         credentials.access_key,
         credentials.secret_key,
-        cluster.layout.root.display(),
+        cluster.layout.cluster_dir.display(),
     );
 }
 
@@ -318,7 +319,7 @@ mod tests {
 
     #[test]
     fn empty_domain_disables_virtual_hosts() {
-        let parse_domain = |arguments: &[&str]| {
+        let domain_from_arguments = |arguments: &[&str]| {
             let command = UpCommand::try_parse_from(["up"].iter().chain(arguments))
                 .map_err(|error| error.to_string())?;
             command
@@ -327,12 +328,12 @@ mod tests {
                 .map(|options| options.domain)
                 .map_err(|error| error.to_string())
         };
-        assert_eq!(parse_domain(&[]), Ok(Some("localhost".to_owned())));
-        assert_eq!(parse_domain(&["--domain", ""]), Ok(None));
+        assert_eq!(domain_from_arguments(&[]), Ok(Some("localhost".to_owned())));
+        assert_eq!(domain_from_arguments(&["--domain", ""]), Ok(None));
         assert_eq!(
-            parse_domain(&["--domain", "s3.store.lan"]),
+            domain_from_arguments(&["--domain", "s3.store.lan"]),
             Ok(Some("s3.store.lan".to_owned()))
         );
-        assert!(parse_domain(&["--domain", "a b"]).is_err());
+        assert!(domain_from_arguments(&["--domain", "a b"]).is_err());
     }
 }

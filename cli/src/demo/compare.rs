@@ -42,11 +42,11 @@ pub struct VerificationInput {
 #[derive(Serialize, Deserialize, Clone)]
 pub struct StoredObject {
     pub key: String,
-    pub content: Content,
+    pub content: ContentSource,
 }
 
 #[derive(Serialize, Deserialize, Clone)]
-pub enum Content {
+pub enum ContentSource {
     File(PathBuf),
     /// Pseudo-random data generated from a seed.
     Pattern {
@@ -56,7 +56,7 @@ pub enum Content {
     },
 }
 
-impl Content {
+impl ContentSource {
     /// Returns the length in bytes.
     pub fn size(&self) -> Result<u64> {
         match self {
@@ -67,7 +67,7 @@ impl Content {
 }
 
 impl VerificationInput {
-    pub fn client(&self) -> Result<S3> {
+    pub fn new_s3_client(&self) -> Result<S3> {
         Ok(S3::new(
             &self.endpoint,
             &self.region,
@@ -84,7 +84,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     let verification_input: VerificationInput =
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
             .context("failed to parse the list of objects to verify")?;
-    let client = verification_input.client()?;
+    let client = verification_input.new_s3_client()?;
     let next_object_index = std::sync::atomic::AtomicUsize::new(0);
     let run_worker = async || -> Result<()> {
         loop {
@@ -104,12 +104,12 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
 
 async fn verify_object(client: &S3, object: &StoredObject) -> Result<()> {
     match &object.content {
-        Content::Pattern { seed, len } => {
+        ContentSource::Pattern { seed, len } => {
             client
                 .get_compare(&object.key, &Pattern::new(*seed, *len))
                 .await?;
         }
-        Content::File(path) => compare_object_with_file(client, &object.key, path).await?,
+        ContentSource::File(path) => compare_object_with_file(client, &object.key, path).await?,
     }
     Ok(())
 }

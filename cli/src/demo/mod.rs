@@ -37,10 +37,10 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     validate_files(&arguments.files)?;
     arguments.fabric.validate_and_apply()?;
     let seed = arguments.seed.unwrap_or_else(rand::random);
-    let dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
-    println!("tenfour demo   seed {seed}   {}", dir.path().display());
+    let temp_dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
+    println!("tenfour demo   seed {seed}   {}", temp_dir.path().display());
     let result_unless_interrupted = tokio::select! {
-        result = steps::run_demo_steps(&arguments, seed, dir.path()) => Some(result),
+        result = steps::run_demo_steps(&arguments, seed, temp_dir.path()) => Some(result),
         signal_result = tenfour_daemon::process::wait_for_shutdown_signal(false) => { signal_result?; None }
     };
     let Some(steps_result) = result_unless_interrupted else {
@@ -48,7 +48,7 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
         bail!("the demo was interrupted");
     };
     if arguments.keep || !matches!(steps_result, Ok(0)) {
-        let kept_path = dir.keep();
+        let kept_path = temp_dir.keep();
         println!("the cluster's directory was kept: {}", kept_path.display());
     }
     match steps_result? {
@@ -57,14 +57,14 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     }
 }
 
-fn validate_files(files: &[PathBuf]) -> Result<()> {
-    let mut has_data = files.is_empty();
-    for file in files {
-        let metadata = file
+fn validate_files(paths: &[PathBuf]) -> Result<()> {
+    let mut has_data = paths.is_empty();
+    for path in paths {
+        let metadata = path
             .metadata()
-            .with_context(|| format!("failed to read {}", file.display()))?;
+            .with_context(|| format!("failed to read {}", path.display()))?;
         if !metadata.is_file() {
-            bail!("{} is not a file", file.display());
+            bail!("{} is not a file", path.display());
         }
         has_data |= metadata.len() > 0;
     }
@@ -87,12 +87,12 @@ impl GeneratedDataSize {
     fn from_arguments(arguments: &DemoArguments) -> Self {
         if arguments.small {
             Self {
-                large_object_size: ByteSize::mib(8),
+                large_object_size: ByteSize::from_mib(8),
                 small_object_count: 50,
             }
         } else {
             Self {
-                large_object_size: ByteSize::mib(256),
+                large_object_size: ByteSize::from_mib(256),
                 small_object_count: 1000,
             }
         }

@@ -2,7 +2,7 @@
 //! small objects in one call. It then reads ranges of a large object with one-sided reads. In a
 //! one-sided read, the client copies directly from the gateway's memory.
 
-use super::compare::{Content, StoredObject, VerificationInput};
+use super::compare::{ContentSource, StoredObject, VerificationInput};
 use anyhow::{Context, Result, ensure};
 use std::path::Path;
 use std::time::Instant;
@@ -16,7 +16,7 @@ const RANGE_COUNT: u64 = 1000;
 /// summary. The first of `objects` must be the large one, which is opened and read in ranges. The
 /// others are read as one batch.
 pub(super) async fn read_and_verify_objects(
-    socket: &Path,
+    socket_path: &Path,
     verification_input: &VerificationInput,
     objects: &[StoredObject],
 ) -> Result<String> {
@@ -24,27 +24,33 @@ pub(super) async fn read_and_verify_objects(
         &verification_input.access_key,
         &verification_input.secret_key,
     );
-    config.endpoints = vec![format!("shm:{}", socket.display()).parse()?];
+    config.endpoints = vec![format!("shm:{}", socket_path.display()).parse()?];
     config.region.clone_from(&verification_input.region);
     let client = Client::connect(config).await?;
     let (large_object, small_objects) = objects.split_first().context("no objects to read")?;
-    let batch_summary = read_batch(&client, &verification_input.bucket, small_objects).await?;
-    let range_summary = read_ranges(&client, &verification_input.bucket, large_object).await?;
+    let batch_summary =
+        read_and_verify_batch(&client, &verification_input.bucket, small_objects).await?;
+    let range_summary =
+        read_and_verify_ranges(&client, &verification_input.bucket, large_object).await?;
     client.disconnect().await;
     Ok(format!("{batch_summary}; {range_summary}"))
 }
 
 fn pattern_of(object: &StoredObject) -> Result<Pattern> {
     match object.content {
-        Content::Pattern { seed, len } => Ok(Pattern::new(seed, len)),
-        Content::File(_) => anyhow::bail!(
+        ContentSource::Pattern { seed, len } => Ok(Pattern::new(seed, len)),
+        ContentSource::File(_) => anyhow::bail!(
             "{:?} is not one of the objects that the demo generated",
             object.key
         ),
     }
 }
 
-async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> Result<String> {
+async fn read_and_verify_batch(
+    client: &Client,
+    bucket: &str,
+    objects: &[StoredObject],
+) -> Result<String> {
     let patterns: Vec<Pattern> = objects.iter().map(pattern_of).collect::<Result<_>>()?;
     let items: Vec<GetItem> = objects
         .iter()
@@ -55,11 +61,11 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
     let started_at = Instant::now();
     let (buffer, batch_result) = client.get_many(bucket, &items, buffer).await;
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
-    let (batch_result, buffer) = (
+    let (batch, buffer) = (
         batch_result?,
         buffer.context("the batch read (get_many) did not return its buffer")?,
     );
-    for ((item, result), pattern) in items.iter().zip(batch_result.items).zip(patterns) {
+    for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
         let item_result =
             result.with_context(|| format!("failed to read object {:?}", item.key))?;
         ensure!(
@@ -75,7 +81,11 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
     ))
 }
 
-async fn read_ranges(client: &Client, bucket: &str, object: &StoredObject) -> Result<String> {
+async fn read_and_verify_ranges(
+    client: &Client,
+    bucket: &str,
+    object: &StoredObject,
+) -> Result<String> {
     let pattern = pattern_of(object)?;
     let options = OpenOptions::default();
     let handle = client.open(bucket, &object.key, &options).await?;

@@ -1,6 +1,6 @@
 //! The steps of the demo. Each step adds a line to the table of results.
 
-use super::compare::{Content, StoredObject, VerificationInput};
+use super::compare::{ContentSource, StoredObject, VerificationInput};
 use super::{DemoArguments, GeneratedDataSize, native_reads};
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -41,18 +41,18 @@ pub(super) async fn run_demo_steps(
     dir: &Path,
 ) -> Result<usize> {
     let started_at = Instant::now();
-    let mut demo = Demo::start(arguments, seed, dir).await?;
+    let mut demo = DemoRun::start(arguments, seed, dir).await?;
     let steps_result = demo.run_steps(arguments).await;
     if let Err(error) = &steps_result {
         demo.record_check("the demo runs to completion", false, format!("{error:#}"));
     }
-    let Demo {
+    let DemoRun {
         cluster,
-        internal_gateway,
+        in_process_gateway,
         results: check_results,
         ..
     } = demo;
-    internal_gateway.shutdown().await;
+    in_process_gateway.shutdown().await;
     cluster.stop().await;
     println!();
     for check in &check_results {
@@ -79,25 +79,25 @@ struct CheckResult {
     passed: bool,
 }
 
-struct Demo<'a> {
+struct DemoRun<'a> {
     cluster: LocalCluster,
-    internal_gateway: Gateway,
+    in_process_gateway: Gateway,
     verification_input: VerificationInput,
     dir: &'a Path,
     rng: StdRng,
     results: Vec<CheckResult>,
 }
 
-impl<'a> Demo<'a> {
+impl<'a> DemoRun<'a> {
     async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
         let started_at = Instant::now();
-        let addresses = find_free_loopback_addresses(2, &[])?;
+        let free_addresses = find_free_loopback_addresses(2, &[])?;
         let options = LocalClusterOptions {
-            s3_address: *addresses
+            s3_address: *free_addresses
                 .first()
                 .context("no free loopback port for the demo's S3 endpoint")?,
             console: ConsoleListen::Disabled,
-            rdma_address: addresses.get(1).copied(),
+            rdma_address: free_addresses.get(1).copied(),
             direct_reads: false,
             tls: None,
             node_count: None,
@@ -105,26 +105,26 @@ impl<'a> Demo<'a> {
             region: None,
             domain: None,
             fabric: arguments.fabric.clone(),
-            etag: "md5".to_owned(),
+            etag_algorithm: "md5".to_owned(),
             codec: "auto".to_owned(),
             // Disable the cache, so that reads must come from the surviving nodes.
-            cache: ByteSize::default(),
+            cache_size: ByteSize::default(),
             credentials: None,
-            segment: ByteSize::mib(32),
+            segment_size: ByteSize::from_mib(32),
             metadata_backup_every: Period::default(),
             lifecycle_day: defaults::lifecycle_day(),
             encrypt: false,
             sse_c_without_tls: false,
-            sigv2: defaults::sigv2(),
-            events: Vec::new(),
-            audit_log: None,
+            sigv2_mode: defaults::sigv2(),
+            event_destinations: Vec::new(),
+            audit_log_path: None,
             master_key_file: None,
             kms: Vec::new(),
         };
         let s3_address: SocketAddr = options.s3_address;
         println!("starting 3 metadata, 14 node and 1 gateway processes …");
         let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;
-        let internal_gateway =
+        let in_process_gateway =
             start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric)
                 .await?;
         let credentials = cluster.credentials().clone();
@@ -138,7 +138,7 @@ impl<'a> Demo<'a> {
         };
         let mut demo = Self {
             cluster,
-            internal_gateway,
+            in_process_gateway,
             verification_input,
             dir,
             rng: StdRng::seed_from_u64(seed),
@@ -160,7 +160,10 @@ impl<'a> Demo<'a> {
         self.cluster
             .wait_for_all_disks_in_service(WAIT_TIMEOUT.scaled())
             .await?;
-        self.verification_input.client()?.create_bucket().await?;
+        self.verification_input
+            .new_s3_client()?
+            .create_bucket()
+            .await?;
         let data_size = GeneratedDataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
             self.generate_objects(
@@ -251,7 +254,7 @@ impl<'a> Demo<'a> {
         keys_and_sizes
             .map(|(key, len)| StoredObject {
                 key,
-                content: Content::Pattern {
+                content: ContentSource::Pattern {
                     seed: self.rng.random(),
                     len,
                 },
@@ -265,13 +268,13 @@ impl<'a> Demo<'a> {
             .iter()
             .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
-        let progress = new_progress_bar("storing", objects.len() as u64);
-        let client = self.verification_input.client()?;
+        let progress_bar = new_progress_bar("storing", objects.len() as u64);
+        let client = self.verification_input.new_s3_client()?;
         let mut upload_tasks = tokio::task::JoinSet::new();
         for object in objects.clone() {
             if upload_tasks.len() >= UPLOAD_CONCURRENCY {
                 upload_tasks.join_next().await.transpose()?.transpose()?;
-                progress.inc(1);
+                progress_bar.inc(1);
             }
             let client = client.clone();
             upload_tasks.spawn(async move {
@@ -282,9 +285,9 @@ impl<'a> Demo<'a> {
         }
         while let Some(result) = upload_tasks.join_next().await {
             result??;
-            progress.inc(1);
+            progress_bar.inc(1);
         }
-        progress.finish_and_clear();
+        progress_bar.finish_and_clear();
         let elapsed_seconds = started_at.elapsed().as_secs_f64();
         let detail = format!(
             "{} object{}, {}, {:.0} MB/s",
@@ -308,16 +311,16 @@ impl<'a> Demo<'a> {
         let mut stripe_rows = fetch_all_stripes(self.cluster.metadata()).await?;
         stripe_rows.retain(|row| !skipped_stripe_ids.contains(&row.id));
         let WidthSummary {
-            stripes,
-            full_width_stripe_count: full_stripe_count,
-            max_missing_shards: max_missing,
-        } = verify_stripes(&self.internal_gateway, &stripe_rows).await?;
-        let passed = stripes > 0 && full_stripe_count == stripes;
+            stripe_count,
+            full_width_stripe_count: complete_stripe_count,
+            max_missing_shards,
+        } = verify_stripes(&self.in_process_gateway, &stripe_rows).await?;
+        let passed = stripe_count > 0 && complete_stripe_count == stripe_count;
         self.record_check(
             check_label,
             passed,
             format!(
-                "{full_stripe_count} of {stripes} stripes; the most degraded is missing {max_missing} shards"
+                "{complete_stripe_count} of {stripe_count} stripes; the most degraded is missing {max_missing_shards} shards"
             ),
         );
         Ok(stripe_rows.iter().map(|row| row.id).collect())
@@ -330,16 +333,16 @@ impl<'a> Demo<'a> {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         loop {
             let stripe_rows = fetch_all_stripes(self.cluster.metadata()).await?;
-            let misplaced_count = stripe_rows
+            let misplaced_stripe_count = stripe_rows
                 .iter()
                 .filter(|row| !row.overrides.is_empty())
                 .count();
-            if misplaced_count == 0 {
+            if misplaced_stripe_count == 0 {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 bail!(
-                    "timed out waiting for repair: {misplaced_count} of {} stripes still have two shards on one node",
+                    "timed out waiting for repair: {misplaced_stripe_count} of {} stripes still have two shards on one node",
                     stripe_rows.len()
                 );
             }
@@ -347,11 +350,11 @@ impl<'a> Demo<'a> {
         }
     }
 
-    /// Waits until `internal_gateway`, which runs in this process, has reconnected to the restarted
+    /// Waits until `in_process_gateway`, which runs in this process, has reconnected to the restarted
     /// nodes.
     async fn wait_for_gateway_to_reconnect(&self) {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
-        while self.internal_gateway.responsive_node_count() < self.cluster.nodes.len()
+        while self.in_process_gateway.responsive_node_count() < self.cluster.nodes.len()
             && Instant::now() < deadline
         {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -443,7 +446,7 @@ impl<'a> Demo<'a> {
             .first()
             .context("the gateway has no shared-memory socket")?;
         let detail = native_reads::read_and_verify_objects(
-            &rdma_endpoint.socket,
+            &rdma_endpoint.socket_path,
             &self.verification_input,
             objects,
         )
@@ -466,32 +469,32 @@ impl<'a> Demo<'a> {
     }
 }
 
-fn objects_from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
-    let to_object = |(number, path): (usize, &std::path::PathBuf)| {
-        let name = path
+fn objects_from_files(paths: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
+    let to_object = |(file_index, path): (usize, &std::path::PathBuf)| {
+        let file_name = path
             .file_name()
             .map(|name| name.to_string_lossy().into_owned())
             .unwrap_or_default();
         Ok(StoredObject {
-            key: format!("files/{number}/{name}"),
-            content: Content::File(path.canonicalize().with_path(path)?),
+            key: format!("files/{file_index}/{file_name}"),
+            content: ContentSource::File(path.canonicalize().with_path(path)?),
         })
     };
-    files.iter().enumerate().map(to_object).collect()
+    paths.iter().enumerate().map(to_object).collect()
 }
 
 async fn put_object(client: &S3, object: &StoredObject) -> Result<()> {
     let body = match &object.content {
-        Content::Pattern { seed, len } => Body::from(Pattern::new(*seed, *len)),
-        Content::File(path) => Body::file(path)?,
+        ContentSource::Pattern { seed, len } => Body::from(Pattern::new(*seed, *len)),
+        ContentSource::File(path) => Body::file(path)?,
     };
     client.put(&object.key, body).await?;
     Ok(())
 }
 
-fn new_progress_bar(label: &'static str, length: u64) -> ProgressBar {
+fn new_progress_bar(label: &'static str, total_count: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:40} {pos}/{len} {elapsed}");
-    ProgressBar::new(length)
+    ProgressBar::new(total_count)
         .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
         .with_message(label)
 }

@@ -127,29 +127,33 @@ fn rdma_bench_compares_with_http() {
                         "{field}: {row}"
                     );
                 }
-                let breakdown = &row["breakdown"];
+                let latency_breakdown = &row["breakdown"];
                 assert!(
-                    breakdown["metadata_us"].as_f64().is_some_and(|us| us > 0.0),
+                    latency_breakdown["metadata_us"]
+                        .as_f64()
+                        .is_some_and(|us| us > 0.0),
                     "{row}"
                 );
                 assert!(
-                    breakdown["nodes_us"].as_f64().is_some_and(|us| us > 0.0),
+                    latency_breakdown["nodes_us"]
+                        .as_f64()
+                        .is_some_and(|us| us > 0.0),
                     "{row}"
                 );
-                let copy_us = breakdown["copy_us"].as_f64();
+                let copy_us = latency_breakdown["copy_us"].as_f64();
                 assert_eq!(
                     copy_us.is_some_and(|us| us > 0.0),
                     operation == "PUT",
                     "{row}"
                 );
                 assert!(
-                    copy_us.is_some() || breakdown["copy_us"].is_null(),
+                    copy_us.is_some() || latency_breakdown["copy_us"].is_null(),
                     "an unmeasured copy time must be null, not zero: {row}"
                 );
             }
         }
     }
-    let open_args = [
+    let open_handle_args = [
         "rdma", "--data", &data_dir, "--fabric", "shm", "--open", "2MiB",
     ];
     let short_run_args = [
@@ -162,7 +166,8 @@ fn rdma_bench_compares_with_http() {
         "--json",
         &json_path_arg,
     ];
-    let stdout = run_bench_expecting_success(&[open_args.as_slice(), &short_run_args].concat());
+    let stdout =
+        run_bench_expecting_success(&[open_handle_args.as_slice(), &short_run_args].concat());
     let results = read_results(&json_path);
     let rows = results["rows"].as_array().expect("rows");
     for method in ["memcpy", "http, GET", "shm, request", "shm, one-sided copy"] {
@@ -196,10 +201,10 @@ fn rdma_bench_compares_with_http() {
         .concat(),
     );
     assert!(stdout.contains("native / http"), "{stdout}");
-    let output = run_bench(&["rdma", "--data", &data_dir, "--fabric", "verbs"]).1;
+    let failed_output = run_bench(&["rdma", "--data", &data_dir, "--fabric", "verbs"]).1;
     assert!(
-        !output.status.success()
-            && String::from_utf8_lossy(&output.stderr).contains("--fabric verbs")
+        !failed_output.status.success()
+            && String::from_utf8_lossy(&failed_output.stderr).contains("--fabric verbs")
     );
     cluster.stop();
 }
@@ -248,13 +253,13 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
     let kms_usage_text =
         String::from_utf8_lossy(&kms_usage_output.expect("failed to run the command").stdout)
             .into_owned();
-    let encryption_by_bucket: Vec<Vec<&str>> = kms_usage_text
+    let bucket_and_encryption_rows: Vec<Vec<&str>> = kms_usage_text
         .lines()
         .skip(1)
         .map(|line| line.split_whitespace().take(2).collect())
         .collect();
     assert_eq!(
-        encryption_by_bucket,
+        bucket_and_encryption_rows,
         [["tenfour-bench", "none"], ["tenfour-bench-sse", "SSE-S3"]]
     );
     let failed_output = run_bench(&[
@@ -342,16 +347,19 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         "expected 150 images and one tar shard: {stdout}"
     );
     for transport in ["http", "shm"] {
-        let find_row = |workload: &str| {
-            let is_workload_line =
-                |line: &str| line.split_whitespace().take(2).eq([workload, transport]);
+        let find_row = |workload_name: &str| {
+            let is_workload_line = |line: &str| {
+                line.split_whitespace()
+                    .take(2)
+                    .eq([workload_name, transport])
+            };
             assert!(
                 stdout.lines().any(is_workload_line),
-                "{workload} over {transport}: {stdout}"
+                "{workload_name} over {transport}: {stdout}"
             );
             let mut result_rows = results["rows"].as_array().expect("rows").iter();
             result_rows
-                .find(|row| row["load"] == workload && row["over"] == transport)
+                .find(|row| row["load"] == workload_name && row["over"] == transport)
                 .expect("the results should have a row for this workload and transport")
         };
         if transport == "shm" {
@@ -379,13 +387,13 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
                 .as_f64()
                 .is_some_and(|idle_percent| (0.0..=100.0).contains(&idle_percent))
         );
-        for workload in ["save", "resume"] {
+        for workload_name in ["save", "resume"] {
             assert_eq!(
-                find_row(workload)["operations"],
+                find_row(workload_name)["operations"],
                 6,
                 "expected two ranks with three parts each"
             );
-            assert_eq!(find_row(workload)["bytes"], 24 << 20);
+            assert_eq!(find_row(workload_name)["bytes"], 24 << 20);
         }
         let tenant_results = find_row("tenants")["tenants"].as_array().expect("tenants");
         assert_eq!(tenant_results.len(), 2);
@@ -394,8 +402,8 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
                 tenant["images"].as_u64() > Some(0) && tenant["other_requests"].as_u64() > Some(0)
             );
         }
-        for workload in ["images", "shards", "save", "resume", "tenants"] {
-            let cpu_seconds_by_role = find_row(workload)["cpu_seconds_by_role"]
+        for workload_name in ["images", "shards", "save", "resume", "tenants"] {
+            let cpu_seconds_by_role = find_row(workload_name)["cpu_seconds_by_role"]
                 .as_object()
                 .expect("roles");
             assert!(
@@ -471,7 +479,7 @@ fn missing_or_invalid_bench_arguments_are_reported() {
         stderr_of_failed_run(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"])
             .contains("at most 64MiB")
     );
-    let short_rounds_error = stderr_of_failed_run(&[
+    let rounds_too_short_error = stderr_of_failed_run(&[
         "rdma",
         "--data",
         "/nowhere",
@@ -481,9 +489,9 @@ fn missing_or_invalid_bench_arguments_are_reported() {
         "1000",
     ]);
     assert!(
-        short_rounds_error.contains("only 6 ms per round")
-            && short_rounds_error.contains("at least 500 ms"),
-        "{short_rounds_error}"
+        rounds_too_short_error.contains("only 6 ms per round")
+            && rounds_too_short_error.contains("at least 500 ms"),
+        "{rounds_too_short_error}"
     );
     assert!(stderr_of_failed_run(&["train"]).contains("--data DIR"));
     assert!(stderr_of_failed_run(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern};
 use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::connect::read_local_cluster_section;
-use tenfour_daemon::internal_gateway::with_internal_gateway;
+use tenfour_daemon::internal_gateway::with_default_gateway;
 use tenfour_daemon::verify::{WidthSummary, verify_stripes};
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::fetch_all_stripes;
@@ -75,7 +75,12 @@ fn data_survives_restart() {
         (10 << 20) + 1,
         25 << 20,
     ]
-    .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
+    .map(|object_bytes| {
+        (
+            format!("object-{object_bytes}"),
+            Pattern::new(object_bytes, object_bytes),
+        )
+    })
     .to_vec();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     block_on(async {
@@ -101,7 +106,7 @@ fn data_survives_restart() {
             .expect("put");
         client.delete("deleted").await.expect("delete");
     });
-    let credentials = cluster.credentials.clone();
+    let original_credentials = cluster.credentials.clone();
     assert_eq!(
         non_private_files(&cluster.data_dir),
         "",
@@ -115,7 +120,7 @@ fn data_survives_restart() {
     // Restart with an outdated secret key in the environment. That happens after the operator
     // rotates root's secret key.
     let stale_env = [
-        ("TENFOUR_ACCESS_KEY", &*credentials.access_key),
+        ("TENFOUR_ACCESS_KEY", &*original_credentials.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
     ];
     let cluster = TestCluster::try_start(&temp_dir, 1, &[], &stale_env)
@@ -127,7 +132,10 @@ fn data_survives_restart() {
         "{log_text}"
     );
     assert_eq!(non_private_files(&cluster.data_dir), "");
-    assert_eq!(cluster.credentials.secret_key, credentials.secret_key);
+    assert_eq!(
+        cluster.credentials.secret_key,
+        original_credentials.secret_key
+    );
     block_on(async {
         let client = cluster.client(0, "kept");
         for (key, pattern) in &objects {
@@ -212,15 +220,15 @@ fn unmodified_s3_clients_work() {
 
     let files_dir = temp_dir.path().join("files");
     std::fs::create_dir_all(files_dir.join("deep")).expect("failed to create the test directory");
-    for number in 0..60u64 {
-        let name = if number % 2 == 0 {
-            format!("{number}.bin")
+    for file_number in 0..60u64 {
+        let relative_path = if file_number % 2 == 0 {
+            format!("{file_number}.bin")
         } else {
-            format!("deep/{number}.bin")
+            format!("deep/{file_number}.bin")
         };
         std::fs::write(
-            files_dir.join(name),
-            Pattern::new(number, number * 997).to_bytes(),
+            files_dir.join(relative_path),
+            Pattern::new(file_number, file_number * 997).to_bytes(),
         )
         .expect("failed to write a test file");
     }
@@ -336,7 +344,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         Pattern::new(1, 20 << 20).to_bytes(),
     )
     .expect("failed to write the test file");
-    for arguments in [
+    for s3_args in [
         ["mb", "s3://work", ""],
         ["cp", "sent", "s3://work/key"],
         ["cp", "s3://work/key", "back"],
@@ -351,7 +359,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
                 &certificate_path,
                 "s3",
             ])
-            .args(arguments.iter().filter(|argument| !argument.is_empty()))
+            .args(s3_args.iter().filter(|argument| !argument.is_empty()))
             .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
             .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
@@ -394,17 +402,17 @@ fn client_trusting_the_certificate_is_served_over_tls() {
 }
 
 #[test]
-fn up_rejects_conflicting_directory_ports_node_count_and_root_keys() {
+fn up_rejects_conflicting_settings() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
         panic!("a second cluster started in the same directory")
     };
     assert!(error.contains("is already running in"), "{error}");
-    let address = cluster.endpoints[0].trim_start_matches("http://");
+    let used_s3_address = cluster.endpoints[0].trim_start_matches("http://");
     let other_dir = temp_dir.path().join("other");
     let output = Command::new(tenfour_binary())
-        .args(["up", "--s3", address, "--data"])
+        .args(["up", "--s3", used_s3_address, "--data"])
         .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
@@ -413,9 +421,16 @@ fn up_rejects_conflicting_directory_ports_node_count_and_root_keys() {
         !output.status.success() && stderr.contains("--s3"),
         "{stderr}"
     );
-    let address = "127.0.0.1:1";
+    let shared_address = "127.0.0.1:1";
     let output = Command::new(tenfour_binary())
-        .args(["up", "--s3", address, "--rdma", address, "--data"])
+        .args([
+            "up",
+            "--s3",
+            shared_address,
+            "--rdma",
+            shared_address,
+            "--data",
+        ])
         .arg(&other_dir)
         .output()
         .expect("failed to run tenfour up");
@@ -486,10 +501,10 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         1,
         &["--nodes", "3", "--metadata-backup-every", "0"],
     );
-    let cluster_config = read_local_cluster_section(&cluster.data_dir)
+    let cluster_section = read_local_cluster_section(&cluster.data_dir)
         .expect("failed to read the cluster's configuration");
     let client = cluster.client(0, "verified");
-    let verify_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |gateway| {
+    let verify_future = with_default_gateway(&cluster_section, Fabric::Auto, async |gateway| {
         client.create_bucket().await?;
         client.put("kept", Pattern::new(1, 1 << 20)).await?;
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
@@ -497,7 +512,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         assert_eq!(
             verify_stripes(gateway, &stripe_rows).await?,
             WidthSummary {
-                stripes: 2,
+                stripe_count: 2,
                 full_width_stripe_count: 2,
                 max_missing_shards: 0
             }
@@ -508,7 +523,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             .count_intact_shards(&stripe_rows)
             .await
             .iter()
-            .all(|intact_shards| *intact_shards == 12)
+            .all(|intact_shard_count| *intact_shard_count == 12)
         {
             assert!(
                 started_at.elapsed() < Duration::from_secs(120),
@@ -519,7 +534,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         assert_eq!(
             verify_stripes(gateway, &stripe_rows).await?,
             WidthSummary {
-                stripes: 1,
+                stripe_count: 1,
                 full_width_stripe_count: 1,
                 max_missing_shards: 0
             }
@@ -533,9 +548,9 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
 fn interrupted_command_releases_its_gateway_lease() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let cluster_config = read_local_cluster_section(&cluster.data_dir)
+    let cluster_section = read_local_cluster_section(&cluster.data_dir)
         .expect("failed to read the cluster's configuration");
-    let command_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |_| {
+    let command_future = with_default_gateway(&cluster_section, Fabric::Auto, async |_| {
         send_signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
@@ -591,9 +606,9 @@ fn exporter_reports_cluster_state() {
             .await
             .expect("put");
     });
-    let (mut exporter, address) = cluster.start_exporter();
+    let (mut exporter, exporter_address) = cluster.start_exporter();
     let metric_value = |name: &str| {
-        let metrics_response = http_get(&address, "/metrics");
+        let metrics_response = http_get(&exporter_address, "/metrics");
         assert!(
             metrics_response.starts_with("HTTP/1.1 200") && metrics_response.ends_with("# EOF\n"),
             "{metrics_response}"
@@ -611,7 +626,7 @@ fn exporter_reports_cluster_state() {
         assert!(
             tolerance_wait_started_at.elapsed() < Duration::from_secs(60),
             "{}",
-            http_get(&address, "/metrics")
+            http_get(&exporter_address, "/metrics")
         );
     }
     assert_eq!(
@@ -639,10 +654,10 @@ fn exporter_reports_cluster_state() {
         assert!(
             usage_wait_started_at.elapsed() < Duration::from_secs(60),
             "{}",
-            http_get(&address, "/metrics")
+            http_get(&exporter_address, "/metrics")
         );
     }
-    assert!(http_get(&address, "/").starts_with("HTTP/1.1 404"));
+    assert!(http_get(&exporter_address, "/").starts_with("HTTP/1.1 404"));
     cluster.stop();
     assert_eq!(
         metric_value("tenfour_metadata_answers"),
@@ -678,18 +693,18 @@ fn run_status_check(required_node_failures: &str, cluster_args: &[&str]) -> (Opt
 fn status_check_fails_if_fault_tolerance_is_too_low() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
-    let dir = cluster.data_dir.to_str().expect("a UTF-8 path").to_owned();
+    let data_dir = cluster.data_dir.to_str().expect("a UTF-8 path").to_owned();
     let started_at = Instant::now();
     let wait_for_check_result =
         |required_node_failures, expected_exit_code, expected_line: &str| {
             // Retry, since a busy machine may delay a heartbeat.
-            while run_status_check(required_node_failures, &["--data", &dir])
+            while run_status_check(required_node_failures, &["--data", &data_dir])
                 != (Some(expected_exit_code), format!("{expected_line}\n"))
             {
                 assert!(
                     started_at.elapsed() < Duration::from_secs(120),
                     "{:?}",
-                    run_status_check(required_node_failures, &["--data", &dir])
+                    run_status_check(required_node_failures, &["--data", &data_dir])
                 );
             }
         };
@@ -705,7 +720,7 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
     );
     cluster.stop();
     let (config_path, short_timeout_config_path) = (
-        Path::new(&dir).join("meta-1/config.toml"),
+        Path::new(&data_dir).join("meta-1/config.toml"),
         temp_dir.path().join("hurried.toml"),
     );
     let config_text =
@@ -729,7 +744,7 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
 }
 
 #[test]
-fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
+fn only_enabled_owner_or_root_with_current_secret_can_read() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "3"]);
     let run_admin = |arguments: &[&str]| {
@@ -743,13 +758,13 @@ fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
         assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    for name in ["alice", "bobby"] {
+    for user_name in ["alice", "bobby"] {
         run_admin(&[
             "user",
             "add",
-            name,
+            user_name,
             "--access-key",
-            name,
+            user_name,
             "--secret-key",
             "a-secret-of-sixteen",
         ]);
@@ -869,8 +884,9 @@ fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
             is_denied(old_root_client.get_bytes("key", None).await),
             "root's old secret must be rejected"
         );
-        let saved_credentials: Credentials = config::read(&cluster.data_dir.join("credentials"))
-            .expect("failed to read root's credentials file");
+        let saved_credentials: Credentials =
+            config::read_toml_file(&cluster.data_dir.join("credentials"))
+                .expect("failed to read root's credentials file");
         assert_eq!(saved_credentials.access_key, cluster.credentials.access_key);
         assert_eq!(saved_credentials.secret_key, "another-secret-of-root");
         let root_client = client_for(

@@ -27,7 +27,7 @@ pub struct TestCluster {
     pub credentials: Credentials,
     /// One S3 endpoint per gateway.
     pub endpoints: Vec<String>,
-    supervisor: Child,
+    up_process: Child,
     /// Kept open, because `tenfour up` keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
@@ -69,7 +69,7 @@ impl TestCluster {
     ) -> Result<Self, String> {
         let data_dir = test_dir.path().join("data");
         let first_port = first_free_port(gateway_count);
-        let mut supervisor = Command::new(tenfour_binary())
+        let mut up_process = Command::new(tenfour_binary())
             .args(["up", "--end-with-stdin", "--segment", "8MiB", "--data"])
             .arg(&data_dir)
             .args([
@@ -88,27 +88,27 @@ impl TestCluster {
             )
             .spawn()
             .map_err(|error| error.to_string())?;
-        let mut stdout = BufReader::new(supervisor.stdout.take().expect("piped"));
+        let mut stdout = BufReader::new(up_process.stdout.take().expect("piped"));
         let is_up = stdout
             .by_ref()
             .lines()
             .map_while(Result::ok)
             .any(|line| line.starts_with("tenfour is up"));
         if !is_up {
-            supervisor.wait().map_err(|error| error.to_string())?;
+            up_process.wait().map_err(|error| error.to_string())?;
             return std::fs::read_to_string(test_dir.path().join("up.log"))
                 .map_or_else(|error| Err(error.to_string()), Err);
         }
-        let credentials =
-            config::read(&data_dir.join("credentials")).map_err(|error| error.to_string())?;
+        let credentials = config::read_toml_file(&data_dir.join("credentials"))
+            .map_err(|error| error.to_string())?;
         let endpoints = (0..gateway_count)
-            .map(|offset| format!("http://127.0.0.1:{}", first_port + offset))
+            .map(|gateway_index| format!("http://127.0.0.1:{}", first_port + gateway_index))
             .collect();
         Ok(Self {
             data_dir,
             credentials,
             endpoints,
-            supervisor,
+            up_process,
             _stdout: stdout,
         })
     }
@@ -144,15 +144,15 @@ impl TestCluster {
     pub fn node_pids(&self, node_numbers: &[u32]) -> Vec<u32> {
         node_numbers
             .iter()
-            .flat_map(|number| self.pids_by_name(&format!("node-{number:02}")))
+            .flat_map(|node_number| self.pids_by_name(&format!("node-{node_number:02}")))
             .collect()
     }
 
-    /// Returns the pid of the process called `name`, such as `meta-1`. The returned list has one
+    /// Returns the pid of the process called `process_name`, such as `meta-1`. The returned list has one
     /// element, or none if that process is not running.
-    pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
-        let process_dir = self.data_dir.join(name);
-        let role = name.split('-').next().unwrap_or_default();
+    pub fn pids_by_name(&self, process_name: &str) -> Vec<u32> {
+        let process_dir = self.data_dir.join(process_name);
+        let role = process_name.split('-').next().unwrap_or_default();
         let processes = self.find_processes(role).into_iter();
         processes
             .filter(|(_, config_path)| config_path.starts_with(&process_dir))
@@ -194,11 +194,11 @@ impl TestCluster {
     }
 
     fn shut_down(&mut self) {
-        drop(self.supervisor.stdin.take());
+        drop(self.up_process.stdin.take());
         let started_at = Instant::now();
-        while matches!(self.supervisor.try_wait(), Ok(None)) {
+        while matches!(self.up_process.try_wait(), Ok(None)) {
             if started_at.elapsed() > WAIT_TIMEOUT {
-                let _ = self.supervisor.kill();
+                let _ = self.up_process.kill();
             }
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -5,7 +5,7 @@ use crate::common::{TestCluster, TestDirectory, block_on, find_python_tool, tenf
 use std::process::Command;
 use tenfour_client::Pattern;
 
-fn get_transport_header(cluster: &TestCluster, key: &str) -> String {
+fn transport_header_of_get(cluster: &TestCluster, key: &str) -> String {
     let client = cluster.client(0, "moved");
     let response = block_on(async move { client.get(key, None).await.expect("get") });
     response.headers()["x-tenfour-transport"]
@@ -52,7 +52,7 @@ fn transport_used_is_reported() {
         );
         put_and_verify(&cluster, "object");
         assert_eq!(
-            get_transport_header(&cluster, "object"),
+            transport_header_of_get(&cluster, "object"),
             format!("http; fabric={expected_transport}")
         );
         let gateway_counters = &status_json(&cluster)["gateways"];

@@ -28,20 +28,21 @@ impl CrashingGateway {
     }
 
     fn start_with_name(
-        name: &str,
+        gateway_name: &str,
         cluster: &TestCluster,
         test_dir: &TestDirectory,
         failpoint: &str,
     ) -> Self {
-        let mut config: GatewayFile = config::read(&cluster.data_dir.join("gateway-1/config.toml"))
-            .expect("failed to read gateway-1's configuration");
-        config.name = Some(name.to_owned());
+        let mut config: GatewayFile =
+            config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml"))
+                .expect("failed to read gateway-1's configuration");
+        config.name = Some(gateway_name.to_owned());
         config.listen = std::net::TcpListener::bind("127.0.0.1:0")
-            .and_then(|socket| socket.local_addr())
+            .and_then(|listener| listener.local_addr())
             .expect("failed to find a free port")
             .into();
         let config_path = test_dir.path().join("armed.toml");
-        config::write_private(&config_path, &config)
+        config::write_private_toml(&config_path, &config)
             .expect("failed to write the gateway's configuration");
         let mut child = Command::new(tenfour_binary())
             .args(["gateway", "--end-with-stdin", "--config"])
@@ -101,14 +102,14 @@ fn duplicate_gateway_name_is_reported() {
     let duplicate_gateway =
         CrashingGateway::start_with_name("gateway-1", &cluster, &test_dir, "nowhere");
     let credentials = &cluster.credentials;
-    let other_client = S3::new(
+    let duplicate_gateway_client = S3::new(
         &duplicate_gateway.endpoint,
         "us-east-1",
         "shared",
         &credentials.access_key,
         &credentials.secret_key,
     );
-    let other_client = other_client.expect("client");
+    let duplicate_gateway_client = duplicate_gateway_client.expect("client");
     block_on(async {
         let started_at = Instant::now();
         while !cluster
@@ -124,7 +125,9 @@ fn duplicate_gateway_name_is_reported() {
             let _ = client.create_bucket().await;
             let _ = (
                 client.put("key", Pattern::new(1, 10)).await,
-                other_client.put("key", Pattern::new(2, 10)).await,
+                duplicate_gateway_client
+                    .put("key", Pattern::new(2, 10))
+                    .await,
             );
         }
     });
@@ -132,8 +135,8 @@ fn duplicate_gateway_name_is_reported() {
 
 /// Returns each failpoint, with the content that the object must have after a crash there. A
 /// failpoint of the form `NAME:N` crashes the gateway the Nth time that it reaches `NAME`.
-fn crash_points() -> Vec<(String, ExpectedContent)> {
-    let pre_commit_failpoints = failpoints::NAMES
+fn crash_cases() -> Vec<(String, ExpectedContent)> {
+    let pre_commit_failpoints = failpoints::ALL_FAILPOINT_NAMES
         .iter()
         .take_while(|name| **name != failpoints::COMMITTING);
     let mut cases: Vec<(String, ExpectedContent)> = pre_commit_failpoints
@@ -168,7 +171,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        for (case_index, (failpoint, expected_content)) in crash_points().into_iter().enumerate() {
+        for (case_index, (failpoint, expected_content)) in crash_cases().into_iter().enumerate() {
             let (overwritten_key, created_key) = (
                 format!("replaced-{case_index}"),
                 format!("created-{case_index}"),
@@ -179,7 +182,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 .put(&overwritten_key, old_content)
                 .await
                 .expect("failed to store the first version");
-            for (key, previous_content) in
+            for (key, old_content_of_key) in
                 [(&overwritten_key, Some(&old_content)), (&created_key, None)]
             {
                 let gateway = CrashingGateway::start(&cluster, &test_dir, &failpoint);
@@ -202,9 +205,10 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     gateway.wait_for_exit(),
                     "{failpoint}: the gateway did not reach the failpoint"
                 );
-                let is_new_content = has_new_content(&client, key, previous_content, &new_content)
-                    .await
-                    .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
+                let is_new_content =
+                    has_new_content(&client, key, old_content_of_key, &new_content)
+                        .await
+                        .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
                 assert!(
                     expected_content == ExpectedContent::Either
                         || (expected_content == ExpectedContent::New) == is_new_content,
@@ -212,12 +216,12 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                      {expected_content:?}"
                 );
                 let listing = client.list(key, None, None).await.expect("list").objects;
-                let expected_listing = |size: Option<u64>| -> Vec<(String, u64)> {
+                let listing_for_size = |size: Option<u64>| -> Vec<(String, u64)> {
                     size.map(|size| (key.clone(), size)).into_iter().collect()
                 };
                 let (new_listing, old_listing) = (
-                    expected_listing(Some(new_content.len())),
-                    expected_listing(previous_content.map(Pattern::len)),
+                    listing_for_size(Some(new_content.len())),
+                    listing_for_size(old_content_of_key.map(Pattern::len)),
                 );
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
@@ -300,7 +304,7 @@ fn flushes_of_all_shards_precede_the_response() {
     assert_eq!(node_pids.len(), 14);
     for object_bytes in [1, 5000, 3 << 20] {
         let shard_count = Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), object_bytes as usize)
-            .total_shards();
+            .total_shard_count();
         let log_path = test_dir.path().join("strace.log");
         let mut strace_command = Command::new("strace");
         strace_command
@@ -373,14 +377,14 @@ fn count_flushed_nodes(
         .lines()
         .filter(|line| line.contains("fdatasync"))
         .filter_map(|line| {
-            let (_, duration) = line.trim_end().strip_suffix('>')?.rsplit_once("= 0 <")?;
+            let (_, duration_text) = line.trim_end().strip_suffix('>')?.rsplit_once("= 0 <")?;
             let mut fields = line.split_whitespace();
             let thread_id: u32 = fields.next()?.parse().ok()?;
             let timestamp: f64 = fields.next()?.parse().ok()?;
             let completed_at = if line.contains("resumed") {
                 timestamp
             } else {
-                timestamp + duration.parse::<f64>().ok()?
+                timestamp + duration_text.parse::<f64>().ok()?
             };
             (started_at..=responded_at)
                 .contains(&completed_at)

@@ -48,13 +48,13 @@ fn object_key_and_content(object_number: u64) -> (String, Pattern) {
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
 async fn fill_cluster(client: S3, first_object_number: u64) -> Vec<u64> {
-    let (mut stored_numbers, mut rejection_count) = (Vec::new(), 0);
+    let (mut stored_object_numbers, mut rejection_count) = (Vec::new(), 0);
     for object_number in (0..OBJECTS_PER_CLIENT_MAX)
         .map(|object_index| first_object_number + object_index * CLIENT_COUNT)
     {
         let (key, content) = object_key_and_content(object_number);
         match client.put(&key, content).await {
-            Ok(_) => stored_numbers.push(object_number),
+            Ok(_) => stored_object_numbers.push(object_number),
             Err(ClientError::Status { status, text }) if status.as_u16() == 507 => {
                 assert!(
                     text.contains("InsufficientStorage") && text.contains("disks are full"),
@@ -62,7 +62,7 @@ async fn fill_cluster(client: S3, first_object_number: u64) -> Vec<u64> {
                 );
                 rejection_count += 1;
                 if rejection_count == REJECTIONS_PER_CLIENT_MAX {
-                    return stored_numbers;
+                    return stored_object_numbers;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -103,7 +103,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     .expect("failed to start the cluster");
     let client = cluster.client(0, "brim");
     let started_at = Instant::now();
-    let stored_numbers: Vec<u64> = block_on(async {
+    let stored_object_numbers: Vec<u64> = block_on(async {
         client
             .create_bucket()
             .await
@@ -113,19 +113,19 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
                 tokio::spawn(fill_cluster(cluster.client(0, "brim"), first_object_number))
             })
             .collect();
-        let mut stored_numbers = Vec::new();
+        let mut stored_object_numbers = Vec::new();
         for fill_task in fill_tasks {
-            stored_numbers.extend(fill_task.await.expect("the fill task should finish"));
+            stored_object_numbers.extend(fill_task.await.expect("the fill task should finish"));
         }
-        stored_numbers
+        stored_object_numbers
     });
-    let stored_bytes: u64 = stored_numbers
+    let stored_bytes: u64 = stored_object_numbers
         .iter()
-        .map(|number| object_key_and_content(*number).1.len())
+        .map(|object_number| object_key_and_content(*object_number).1.len())
         .sum();
     println!(
         "{} objects of {} MiB in {:?}",
-        stored_numbers.len(),
+        stored_object_numbers.len(),
         stored_bytes >> 20,
         started_at.elapsed()
     );
@@ -166,20 +166,20 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
 
     // Simulate node losses with SIGSTOP. Most cases pause nodes with large disks (12 to 14),
     // because those hold the most shards.
-    for paused_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
-        let pids = cluster.node_pids(paused_nodes);
-        assert_eq!(pids.len(), paused_nodes.len());
+    for paused_node_numbers in [&[13][..], &[2], &[12, 14], &[6, 13]] {
+        let pids = cluster.node_pids(paused_node_numbers);
+        assert_eq!(pids.len(), paused_node_numbers.len());
         send_signal(&pids, "-STOP");
         block_on(async {
-            for (key, content) in stored_numbers
+            for (key, content) in stored_object_numbers
                 .iter()
-                .map(|number| object_key_and_content(*number))
+                .map(|object_number| object_key_and_content(*object_number))
             {
                 client
                     .get_compare(&key, &content)
                     .await
                     .unwrap_or_else(|error| {
-                        panic!("failed to read {key} with nodes {paused_nodes:?} paused: {error}")
+                        panic!("failed to read {key} with nodes {paused_node_numbers:?} paused: {error}")
                     });
             }
         });
@@ -188,11 +188,11 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     pause_and_check_outage(&cluster, &[12, 13, 14]);
 }
 
-/// Pauses `paused_nodes` with SIGSTOP, which must make some objects unreadable. Checks that the
+/// Pauses `paused_node_numbers` with SIGSTOP, which must make some objects unreadable. Checks that the
 /// metrics, `status --check` and `status --json` all report the outage.
-fn pause_and_check_outage(cluster: &TestCluster, paused_nodes: &[u32]) {
+fn pause_and_check_outage(cluster: &TestCluster, paused_node_numbers: &[u32]) {
     let (_exporter, exporter_address) = cluster.start_exporter();
-    let pids = cluster.node_pids(paused_nodes);
+    let pids = cluster.node_pids(paused_node_numbers);
     send_signal(&pids, "-STOP");
     let started_at = Instant::now();
     loop {

@@ -18,14 +18,15 @@ use tenfour_types::Shape;
 const OBJECT_COUNT: u64 = 200;
 /// Maximum ratio of the bytes moved by rebalancing to the theoretical minimum.
 const MOVED_RATIO_MAX: f64 = 1.3;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn test_objects() -> impl Iterator<Item = (String, Pattern)> {
-    (0..OBJECT_COUNT).map(|number| {
-        let object_bytes = [0, 700, 20_000, 300_000, 1 << 20][(number % 5) as usize] + number;
+    (0..OBJECT_COUNT).map(|object_number| {
+        let object_bytes =
+            [0, 700, 20_000, 300_000, 1 << 20][(object_number % 5) as usize] + object_number;
         (
-            format!("object-{number}"),
-            Pattern::new(number, object_bytes),
+            format!("object-{object_number}"),
+            Pattern::new(object_number, object_bytes),
         )
     })
 }
@@ -71,7 +72,7 @@ fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
             return wait_for_next_heartbeats(cluster);
         }
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "timed out waiting for rebalancing and repair to finish: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(200));
@@ -93,7 +94,7 @@ fn wait_for_next_heartbeats(cluster: &TestCluster) -> serde_json::Value {
             return status;
         }
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "a node sent no heartbeat: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(100));
@@ -264,9 +265,9 @@ fn node_removed_via_config_option_is_not_restarted() {
     );
     cluster.stop();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let plan: Plan =
-        config::read(&cluster.data_dir.join("cluster.toml")).expect("failed to read cluster.toml");
-    assert_eq!(plan.node_ids(), [1, 2, 3]);
+    let cluster_plan: Plan = config::read_toml_file(&cluster.data_dir.join("cluster.toml"))
+        .expect("failed to read cluster.toml");
+    assert_eq!(cluster_plan.node_ids(), [1, 2, 3]);
     assert_eq!(cluster.pids_by_role("node").len(), 3);
 }
 
@@ -298,15 +299,16 @@ fn metadata_replica_moves_to_another_machine() {
         "{error_text}"
     );
 
-    let mut replica_config: MetaFile = config::read(&cluster.data_dir.join("meta-2/config.toml"))
-        .expect("failed to read the replica's configuration file");
+    let mut replica_config: MetaFile =
+        config::read_toml_file(&cluster.data_dir.join("meta-2/config.toml"))
+            .expect("failed to read the replica's configuration file");
     (replica_config.id, replica_config.listen, replica_config.dir) =
         (9, listen_address.into(), temp_dir.path().join("meta-9"));
     replica_config
         .peers
         .insert("9".to_owned(), listen_address.into());
     let config_path = temp_dir.path().join("meta-9.toml");
-    config::write_private(&config_path, &replica_config)
+    config::write_private_toml(&config_path, &replica_config)
         .expect("failed to write the new replica's configuration file");
     let mut new_replica_command = Command::new(tenfour_binary());
     // Send the new replica's logs to `/dev/full`, to check that it works even if its log disk is
@@ -327,7 +329,7 @@ fn metadata_replica_moves_to_another_machine() {
     let output = loop {
         match run_admin_replica(&["replace", "1", &replica_address]) {
             Ok(text) => break text,
-            Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error}"),
         }
     };
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
@@ -342,7 +344,7 @@ fn metadata_replica_moves_to_another_machine() {
         if error_text.contains("--force") {
             break;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "{error_text}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error_text}");
     }
     let error_text = run_admin_replica(&["replace", "2", &replica_address])
         .expect_err("a replica that is already a voter should be rejected as a replacement");
@@ -384,5 +386,5 @@ fn total_shard_bytes(object_bytes: u64) -> f64 {
         1..=0x4_0000 => Shape::cheapest(&(Shape::NARROWEST..=widest_shape), bytes),
         _ => widest_shape,
     };
-    (shape.shard_bytes(bytes) * shape.total_shards()) as f64
+    (shape.shard_bytes(bytes) * shape.total_shard_count()) as f64
 }

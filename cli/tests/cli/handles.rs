@@ -18,7 +18,7 @@ use tenfour_rdma::{Fabric, Provider};
 use tokio::time::{sleep, timeout};
 
 const OBJECT_BYTES: u64 = 3 << 20;
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Stores the object `model` in the bucket `models`, and connects to the first gateway.
 async fn store_and_connect(cluster: &TestCluster, provider: Provider) -> Client {
@@ -29,7 +29,7 @@ async fn store_and_connect(cluster: &TestCluster, provider: Provider) -> Client 
         .await
         .unwrap();
     let gateway_config: GatewayFile =
-        config::read(&cluster.data_dir.join("gateway-1/config.toml")).unwrap();
+        config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml")).unwrap();
     let listeners = Fabric::Auto
         .listen_endpoints(&gateway_config.rdma_listen)
         .unwrap();
@@ -53,12 +53,12 @@ async fn open_and_load_object(cluster: &TestCluster, provider: Provider) -> Obje
 }
 
 async fn assert_reads_match_content(handle: &ObjectHandle) {
-    let content = Pattern::new(1, OBJECT_BYTES);
+    let expected_content = Pattern::new(1, OBJECT_BYTES);
     let small_ranges = (0..100).map(|index| (index * 30_011, 4096));
     for (offset, length) in small_ranges.chain([(0, OBJECT_BYTES as usize)]) {
         let mut data = vec![0; length];
         assert_eq!(handle.read_at(offset, &mut data).await.unwrap(), length);
-        assert!(content.matches(offset, &data), "at {offset}");
+        assert!(expected_content.matches(offset, &data), "at {offset}");
     }
     assert_eq!(handle.validation_failures(), 0);
 }
@@ -97,7 +97,7 @@ fn assert_metrics_of_one_handle(cluster: &TestCluster) {
     let metrics_text = http_get(&exporter_address, "/metrics");
     // The loaded copy has 12 bytes of checksums for each KiB of the object.
     let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
-    for (name, expected) in [
+    for (metric_name, expected_value) in [
         ("open_handles", 1),
         ("open_pinned_bytes", OBJECT_BYTES),
         ("open_loaded_bytes", loaded_bytes),
@@ -108,12 +108,12 @@ fn assert_metrics_of_one_handle(cluster: &TestCluster) {
         ("copies_declined_total", 0),
         ("copies_evicted_total", 0),
     ] {
-        let series_prefix = format!("tenfour_gateway_{name}{{gateway=\"gateway-1\"}} ");
+        let series_prefix = format!("tenfour_gateway_{metric_name}{{gateway=\"gateway-1\"}} ");
         let value_text = metrics_text
             .lines()
             .find_map(|line| line.strip_prefix(&series_prefix));
-        let value = value_text.map(|value_text| value_text.parse::<f64>().unwrap());
-        assert_eq!(value, Some(expected as f64), "{name}");
+        let value = value_text.map(|text| text.parse::<f64>().unwrap());
+        assert_eq!(value, Some(expected_value as f64), "{metric_name}");
     }
 }
 
@@ -124,7 +124,7 @@ async fn assert_reads_while_gateway_is_paused(
 ) {
     let gateway_pids = cluster.pids_by_role("gateway");
     send_signal(&gateway_pids, "-STOP");
-    let read_result = timeout(TIMEOUT, assert_reads_match_content(handle)).await;
+    let read_result = timeout(WAIT_TIMEOUT, assert_reads_match_content(handle)).await;
     let proc_stat = std::fs::read_to_string(format!("/proc/{}/stat", gateway_pids[0])).unwrap();
     send_signal(&gateway_pids, "-CONT");
     read_result.expect("one-sided reads must not need the gateway's CPU");
@@ -136,33 +136,33 @@ async fn assert_reads_while_gateway_is_paused(
 }
 
 async fn wait_for_status(cluster: &TestCluster, condition: impl Fn(&str) -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let mut command = Command::new(tenfour_binary());
         let output = command
             .args(["status", "--data"])
             .arg(&cluster.data_dir)
             .output();
-        let text = String::from_utf8(output.unwrap().stdout).unwrap();
-        if condition(&text) {
+        let status_text = String::from_utf8(output.unwrap().stdout).unwrap();
+        if condition(&status_text) {
             return;
         }
-        assert!(Instant::now() < deadline, "{text}");
+        assert!(Instant::now() < deadline, "{status_text}");
         sleep(Duration::from_millis(300)).await;
     }
 }
 
 #[test]
 fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
-    let (dir, rdma_address) = (
+    let (test_dir, rdma_address) = (
         TestDirectory::new(),
         format!("127.0.0.1:{}", first_free_port(1)),
     );
-    let cluster = TestCluster::start(&dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
+    let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3", "--rdma", &rdma_address]);
     block_on(async {
         let handle = open_and_load_object(&cluster, Provider::Shm).await;
-        wait_for_status(&cluster, |text| {
-            text.contains("1 of 65536 handles, 3MiB of")
+        wait_for_status(&cluster, |status_text| {
+            status_text.contains("1 of 65536 handles, 3MiB of")
         })
         .await;
         assert_metrics_of_one_handle(&cluster);
@@ -174,16 +174,18 @@ fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(TIMEOUT, wait_for_mapped_state(false))
+        timeout(WAIT_TIMEOUT, wait_for_mapped_state(false))
             .await
             .unwrap();
         assert_reads_match_content(&handle).await;
-        timeout(TIMEOUT, wait_for_mapped_state(true)).await.unwrap();
+        timeout(WAIT_TIMEOUT, wait_for_mapped_state(true))
+            .await
+            .unwrap();
         assert_reads_match_content(&handle).await;
 
         handle.close().await;
-        wait_for_status(&cluster, |text| {
-            text.contains("placement groups") && !text.contains("open objects")
+        wait_for_status(&cluster, |status_text| {
+            status_text.contains("placement groups") && !status_text.contains("open objects")
         })
         .await;
     });
@@ -202,7 +204,7 @@ mod verbs {
             .set_for_process();
         let soft_roce_ips = std::env::var("RXE_IPS").expect("run this test in tools/with-rxe");
         let rdma_address = format!("{}:9100", soft_roce_ips.split(' ').next().unwrap());
-        let arguments = [
+        let up_args = [
             "--nodes",
             "3",
             "--rdma",
@@ -210,8 +212,8 @@ mod verbs {
             "--timeout-scale",
             "10",
         ];
-        let dir = TestDirectory::new();
-        let cluster = TestCluster::start(&dir, 1, &arguments);
+        let test_dir = TestDirectory::new();
+        let cluster = TestCluster::start(&test_dir, 1, &up_args);
         block_on(async {
             let handle = open_and_load_object(&cluster, Provider::Verbs).await;
             assert_reads_while_gateway_is_paused(&cluster, &handle, ReadMode::RdmaRead).await;

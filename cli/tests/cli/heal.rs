@@ -29,12 +29,13 @@ const OBJECT_COUNT: u64 = 24;
 /// Returns test objects whose sizes range from empty to more than one stripe.
 fn test_objects() -> Vec<(String, Pattern)> {
     (0..OBJECT_COUNT)
-        .map(|number| {
-            let object_bytes =
-                [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20][(number % 7) as usize] + number;
+        .map(|object_number| {
+            let object_bytes = [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20]
+                [(object_number % 7) as usize]
+                + object_number;
             (
-                format!("object-{number}"),
-                Pattern::new(number, object_bytes),
+                format!("object-{object_number}"),
+                Pattern::new(object_number, object_bytes),
             )
         })
         .collect()
@@ -136,14 +137,14 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
 fn cluster_starts_despite_damaged_disk_and_failing_node() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let (body, node_dir) = (Pattern::new(5, 3 << 20), cluster.data_dir.join("node-05"));
+    let (content, node_dir) = (Pattern::new(5, 3 << 20), cluster.data_dir.join("node-05"));
     block_on(async {
         let client = cluster.client(0, "damaged");
         client
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        client.put("before", body).await.expect("put");
+        client.put("before", content).await.expect("put");
     });
     cluster.stop();
     std::fs::write(node_dir.join("target/superblock"), [0; 8192])
@@ -172,12 +173,12 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
     block_on(async {
         cluster
             .client(0, "damaged")
-            .get_compare("before", &body)
+            .get_compare("before", &content)
             .await
             .expect("get");
         cluster
             .client(0, "damaged")
-            .put("after", body)
+            .put("after", content)
             .await
             .expect("put");
     });
@@ -191,7 +192,7 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "outside");
-    let (body, original_pids) = (Pattern::new(1, 3 << 20), cluster.node_pids(&[7]));
+    let (content, original_pids) = (Pattern::new(1, 3 << 20), cluster.node_pids(&[7]));
     let wait_for_log = |expected_text| {
         let started_at = Instant::now();
         while !cluster.read_log("node-07").contains(expected_text) {
@@ -208,7 +209,7 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        client.put("before", body).await.expect("put");
+        client.put("before", content).await.expect("put");
         let metadata = connect(
             &read_local_cluster_section(&cluster.data_dir)
                 .expect("failed to read the cluster's configuration"),
@@ -225,8 +226,8 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
             .expect("the metadata service should respond")
             .expect("the node should be marked out");
         wait_for_log("was taken out of the cluster");
-        client.put("meanwhile", body).await.expect("put");
-        client.get_compare("before", &body).await.expect("get");
+        client.put("meanwhile", content).await.expect("put");
+        client.get_compare("before", &content).await.expect("get");
     });
     let mut return_to_service_command = Command::new(tenfour_binary());
     return_to_service_command
@@ -250,7 +251,10 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
         "the node's process should not have been restarted"
     );
     block_on(async {
-        client.get_compare("meanwhile", &body).await.expect("get");
+        client
+            .get_compare("meanwhile", &content)
+            .await
+            .expect("get");
     });
 }
 
@@ -261,20 +265,21 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     let [
         config_path,
         log_path,
-        mounted_dir,
+        mounted_disk_dir,
         relocated_disk_dir,
-        unmounted_dir,
+        unmounted_disk_dir,
     ] = ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
         .map(|name| temp_dir.path().join(name));
-    let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
-        .expect("failed to read the node's configuration file");
+    let mut node_config: NodeFile =
+        config::read_toml_file(&cluster.data_dir.join("node-01/config.toml"))
+            .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
     node_config.disks = vec![
-        disk_section(21, &mounted_dir, 128 << 20),
-        disk_section(22, &unmounted_dir, 1 << 60),
+        disk_section(21, &mounted_disk_dir, 128 << 20),
+        disk_section(22, &unmounted_disk_dir, 1 << 60),
     ];
     let start_node = |node_config: &NodeFile, expected_log_text: &str| {
-        config::write_private(&config_path, node_config)
+        config::write_private_toml(&config_path, node_config)
             .expect("failed to write the node's configuration");
         let log_file = std::fs::File::create(&log_path).expect("failed to create the node's log");
         let mut node_command = Command::new(tenfour_binary());
@@ -297,16 +302,16 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     };
     let (node, log_text) = start_node(&node_config, READY_LINE);
     assert!(
-        log_text.contains("mount the disk or lower") && !unmounted_dir.exists(),
+        log_text.contains("mount the disk or lower") && !unmounted_disk_dir.exists(),
         "{log_text}"
     );
     stop_node(node);
 
-    std::fs::rename(&mounted_dir, &relocated_disk_dir)
+    std::fs::rename(&mounted_disk_dir, &relocated_disk_dir)
         .expect("failed to move the disk directory away");
     stop_node(start_node(&node_config, "none of the node's disks was found").0);
     let (node, _) = start_node(&node_config, "none of the node's disks was found");
-    std::fs::rename(&relocated_disk_dir, &mounted_dir)
+    std::fs::rename(&relocated_disk_dir, &mounted_disk_dir)
         .expect("failed to move the disk directory back");
     wait_for_log_text(&log_path, READY_LINE);
     stop_node(node);
@@ -337,11 +342,11 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
 }
 
 fn disk_section(disk_id: u32, mount_point: &Path, capacity_bytes: u64) -> DiskSection {
-    let (mount_point, capacity) = (mount_point.join("tenfour"), ByteSize(capacity_bytes));
+    let (disk_dir, capacity) = (mount_point.join("tenfour"), ByteSize(capacity_bytes));
     DiskSection {
         id: disk_id,
         automatic_id: false,
-        dir: mount_point,
+        dir: disk_dir,
         capacity: Some(capacity),
         replace_lost: false,
     }
@@ -361,14 +366,15 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [config_path, log_path, fast_disk_dir, slow_disk_dir] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
-    let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
-        .expect("failed to read the node's configuration file");
+    let mut node_config: NodeFile =
+        config::read_toml_file(&cluster.data_dir.join("node-01/config.toml"))
+            .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
     node_config.disks = vec![
         disk_section(21, &fast_disk_dir, 128 << 20),
         disk_section(22, &slow_disk_dir, 128 << 20),
     ];
-    config::write_private(&config_path, &node_config)
+    config::write_private_toml(&config_path, &node_config)
         .expect("failed to write the node's configuration");
     let start_node = |mut command: Command| {
         let log_file = std::fs::File::create(&log_path).expect("failed to create the node's log");
@@ -410,7 +416,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         "inject=open,openat:delay_enter=1800000000",
         tenfour_binary(),
     ]);
-    let strace = start_node(strace_command);
+    let traced_node = start_node(strace_command);
     let status = wait_for_status(&cluster, "the slow disk is reported as offline", |status| {
         status["nodes"][1]["state"] == "up"
             && status["disks_out"]
@@ -423,10 +429,10 @@ fn node_is_up_while_slow_disk_is_still_opening() {
             && offline_disk.contains("disk-22/tenfour (not ready yet: "),
         "{offline_disk}"
     );
-    let proc_children_path = format!("/proc/{0}/task/{0}/children", strace.0.id());
-    let children =
+    let proc_children_path = format!("/proc/{0}/task/{0}/children", traced_node.0.id());
+    let child_pids_text =
         std::fs::read_to_string(proc_children_path).expect("failed to list the children of strace");
-    let traced_pids: Vec<u32> = children
+    let traced_pids: Vec<u32> = child_pids_text
         .split_whitespace()
         .map(|pid| pid.parse().expect("a number"))
         .collect();
@@ -454,13 +460,13 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "metadata");
-    let body = Pattern::new(3, 70_000);
+    let content = Pattern::new(3, 70_000);
     block_on(async {
         client
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        client.put("before", body).await.expect("put");
+        client.put("before", content).await.expect("put");
     });
     remove_dir_of_running_process(&cluster.data_dir.join("meta-2"));
     let started_at = Instant::now();
@@ -492,9 +498,9 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     let paused_pids = cluster.pids_by_name("meta-3");
     send_signal(&paused_pids, "-STOP");
     block_on(async {
-        retry_until_success(async || client.get_compare("before", &body).await).await;
-        retry_until_success(async || client.put("after", body).await).await;
-        client.get_compare("after", &body).await.expect("get");
+        retry_until_success(async || client.get_compare("before", &content).await).await;
+        retry_until_success(async || client.put("after", content).await).await;
+        client.get_compare("after", &content).await.expect("get");
     });
     send_signal(&paused_pids, "-CONT");
 }
@@ -515,12 +521,13 @@ fn corrupt_segments(disk_dir: &Path) -> usize {
             .write(true)
             .open(entry.path())
             .expect("failed to open the segment for writing");
-        let blocks = segment_bytes.chunks(4096).enumerate().skip(2).step_by(3);
-        for (block_index, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0))
+        let every_third_block = segment_bytes.chunks(4096).enumerate().skip(2).step_by(3);
+        for (block_index, block) in
+            every_third_block.filter(|(_, block)| block.iter().any(|byte| *byte != 0))
         {
-            let (offset_in_block, bit) = (block_index % 4096, block_index % 8);
+            let (offset_in_block, bit_index) = (block_index % 4096, block_index % 8);
             file.write_all_at(
-                &[block[offset_in_block] ^ (1 << bit)],
+                &[block[offset_in_block] ^ (1 << bit_index)],
                 (block_index * 4096 + offset_in_block) as u64,
             )
             .expect("failed to flip a bit");
@@ -537,13 +544,13 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
     for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {
         let temp_dir = TestDirectory::new();
         let cluster = TestCluster::start(&temp_dir, 1, &["--level", &feature_level.to_string()]);
-        let (client, body) = (cluster.client(0, "rotten"), Pattern::new(1, 35 << 20));
+        let (client, content) = (cluster.client(0, "rotten"), Pattern::new(1, 35 << 20));
         block_on(async {
             client
                 .create_bucket()
                 .await
                 .expect("failed to create the bucket");
-            client.put("object", body).await.expect("put");
+            client.put("object", content).await.expect("put");
         });
         for node_number in 2..=5 {
             assert!(
@@ -554,7 +561,7 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
                 ) > 20
             );
         }
-        block_on(async { client.get_compare("object", &body).await.expect("get") });
+        block_on(async { client.get_compare("object", &content).await.expect("get") });
         wait_for_status(
             &cluster,
             "the corrupt shards are detected and rebuilt",

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 
 /// Long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Shell script that bind-mounts its first two arguments over `/etc/hosts` and
 /// `/etc/nsswitch.conf`, and then executes the remaining arguments.
 const BIND_MOUNT_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
@@ -31,14 +31,14 @@ struct NamedHostCluster {
 }
 
 impl NamedHostCluster {
-    fn path(&self, name: &str) -> PathBuf {
+    fn file_path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
     fn write_file(&self, name: &str, text: &str) {
         // Overwrite the file in place. A bind mount would keep showing the old file if it were
         // replaced by a rename.
-        std::fs::write(self.path(name), text).expect("failed to write the file");
+        std::fs::write(self.file_path(name), text).expect("failed to write the file");
     }
 
     /// Replaces the entries of the hosts file.
@@ -57,7 +57,7 @@ impl NamedHostCluster {
             BIND_MOUNT_SCRIPT,
         ]);
         command
-            .args([self.path("hosts"), self.path("nsswitch")])
+            .args([self.file_path("hosts"), self.file_path("nsswitch")])
             .arg(tenfour_binary())
             .args(arguments);
         command.stdin(Stdio::null());
@@ -66,9 +66,9 @@ impl NamedHostCluster {
 
     /// Starts the cluster's `meta`, `node` or `gateway` process.
     fn start_process(&self, role: &str) -> ChildGuard {
-        let log_file =
-            File::create(self.path(&format!("{role}.log"))).expect("failed to create the log file");
-        let config_path = self.path(role).display().to_string();
+        let log_file = File::create(self.file_path(&format!("{role}.log")))
+            .expect("failed to create the log file");
+        let config_path = self.file_path(role).display().to_string();
         let mut command = self.tenfour_command(&[role, "--config", &config_path]);
         command
             .stdout(
@@ -81,7 +81,7 @@ impl NamedHostCluster {
     }
 
     fn read_log(&self, role: &str) -> String {
-        std::fs::read_to_string(self.path(&format!("{role}.log"))).unwrap_or_default()
+        std::fs::read_to_string(self.file_path(&format!("{role}.log"))).unwrap_or_default()
     }
 
     fn wait_until_ready(&self, role: &str) {
@@ -92,9 +92,9 @@ impl NamedHostCluster {
         let started_at = Instant::now();
         while !condition() {
             let logs = ["meta.log", "node.log", "gateway.log"]
-                .map(|log_name| std::fs::read_to_string(self.path(log_name)));
+                .map(|log_name| std::fs::read_to_string(self.file_path(log_name)));
             assert!(
-                started_at.elapsed() < TIMEOUT,
+                started_at.elapsed() < WAIT_TIMEOUT,
                 "timed out waiting for '{awaited_state}'; logs: {logs:?}"
             );
             std::thread::sleep(Duration::from_millis(100));
@@ -104,13 +104,13 @@ impl NamedHostCluster {
     /// Returns the gateway's raw HTTP response to `/-/ready`, or an empty string if the request
     /// fails.
     fn fetch_readiness(&self) -> String {
-        let probe = || {
+        let send_readiness_request = || {
             let mut stream = TcpStream::connect(("127.0.0.1", self.first_port + 2))?;
             stream.write_all(b"GET /-/ready HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")?;
             let mut response = String::new();
             stream.read_to_string(&mut response).map(|_| response)
         };
-        probe().unwrap_or_default()
+        send_readiness_request().unwrap_or_default()
     }
 }
 
@@ -171,7 +171,7 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
     }
     let cluster = write_cluster_files();
     cluster.write_hosts("");
-    let replica_config_path = cluster.path("meta").display().to_string();
+    let replica_config_path = cluster.file_path("meta").display().to_string();
     let unresolved_start_output = cluster
         .tenfour_command(&["meta", "--config", &replica_config_path])
         .output()
@@ -181,7 +181,7 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
         "{stderr}"
     );
-    let (node, gateway) = (
+    let (node_process, gateway_process) = (
         cluster.start_process("node"),
         cluster.start_process("gateway"),
     );
@@ -199,12 +199,12 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
     );
 
     cluster.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
-    let replica = cluster.start_process("meta");
+    let replica_process = cluster.start_process("meta");
     cluster.wait_until_ready("meta");
     cluster.wait_until_ready("node");
-    let replica_config_path = cluster.path("node").display().to_string();
+    let node_config_path = cluster.file_path("node").display().to_string();
     let create_groups_output = cluster
-        .tenfour_command(&["admin", "lay-groups", "--config", &replica_config_path])
+        .tenfour_command(&["admin", "lay-groups", "--config", &node_config_path])
         .output()
         .expect("failed to run the command");
     assert!(
@@ -227,23 +227,23 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
         retry_until_success(async || client.put("object", content).await).await;
     });
 
-    stop_process(node);
+    stop_process(node_process);
     cluster.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let node = cluster.start_process("node");
+    let node_process = cluster.start_process("node");
     cluster.wait_until_ready("node");
     block_on(retry_until_success(async || {
         client.get_compare("object", &content).await
     }));
 
-    stop_process(replica);
+    stop_process(replica_process);
     cluster.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let replica = cluster.start_process("meta");
+    let replica_process = cluster.start_process("meta");
     cluster.wait_until_ready("meta");
     block_on(async {
         retry_until_success(async || client.put("after", content).await).await;
         retry_until_success(async || client.get_compare("after", &content).await).await;
     });
-    for process in [gateway, node, replica] {
+    for process in [gateway_process, node_process, replica_process] {
         stop_process(process);
     }
 }

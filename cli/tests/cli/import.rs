@@ -8,7 +8,7 @@ use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, find_python_tool, first_free_port,
     send_signal, tenfour_binary,
 };
-use crate::minio::Minio;
+use crate::minio::MinioServer;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -18,12 +18,12 @@ use tenfour_daemon::config::{self, GatewayFile};
 use tenfour_rdma::Fabric;
 use tenfour_remote::client::{Endpoint, Method, RemoteClient};
 
-const BUCKETS: [&str; 4] = ["plain", "versioned", "locked", "suspended"];
+const BUCKET_NAMES: [&str; 4] = ["plain", "versioned", "locked", "suspended"];
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct ImportFixture {
     cluster: TestCluster,
-    minio: Minio,
+    minio: MinioServer,
     python_path: PathBuf,
 }
 
@@ -42,7 +42,7 @@ fn run_tenfour(cluster: &TestCluster, remote_secret_key: &str, command_line: &st
 
 impl ImportFixture {
     fn run_tenfour_unchecked(&self, command_line: &str) -> Output {
-        run_tenfour(&self.cluster, Minio::SECRET_KEY, command_line)
+        run_tenfour(&self.cluster, MinioServer::SECRET_KEY, command_line)
     }
 
     fn tenfour(&self, command_line: &str) -> Value {
@@ -62,8 +62,8 @@ impl ImportFixture {
             .arg(self.minio.path().join("model.pickle"))
             .args([
                 self.minio.endpoint.as_str(),
-                Minio::ACCESS_KEY,
-                Minio::SECRET_KEY,
+                MinioServer::ACCESS_KEY,
+                MinioServer::SECRET_KEY,
             ])
             .args([
                 &self.cluster.endpoints.join(","),
@@ -90,13 +90,16 @@ impl ImportFixture {
 
     /// Creates a read-only user in MinIO, and imports that user into the cluster.
     fn import_read_only_user(&self) {
-        for line in [
+        for command_line in [
             "user add minio reader reader-secret",
             "policy attach minio readonly --user reader",
             "cluster iam export minio --output iam.zip",
         ] {
-            let words: Vec<&str> = ["admin"].into_iter().chain(line.split(' ')).collect();
-            self.minio.mc(&words);
+            let mc_args: Vec<&str> = ["admin"]
+                .into_iter()
+                .chain(command_line.split(' '))
+                .collect();
+            self.minio.run_mc(&mc_args);
         }
         self.tenfour(&format!(
             "import iam {}",
@@ -109,7 +112,7 @@ impl ImportFixture {
     /// open waits until the object has been copied.
     async fn read_through_a_handle(&self) {
         let gateway_config: GatewayFile =
-            config::read(&self.cluster.data_dir.join("gateway-1/config.toml"))
+            config::read_toml_file(&self.cluster.data_dir.join("gateway-1/config.toml"))
                 .expect("a configuration");
         let listeners = Fabric::Auto
             .listen_endpoints(&gateway_config.rdma_listen)
@@ -143,13 +146,13 @@ impl ImportFixture {
     fn poll_command_until(&self, command_line: &str, condition: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
-            let status = self.tenfour(command_line);
-            if condition(&status) {
+            let json_output = self.tenfour(command_line);
+            if condition(&json_output) {
                 return;
             }
             assert!(
                 started_at.elapsed() < COPY_TIMEOUT,
-                "timed out polling a tenfour command; last output: {status}"
+                "timed out polling a tenfour command; last output: {json_output}"
             );
             std::thread::sleep(Duration::from_millis(200));
         }
@@ -159,37 +162,40 @@ impl ImportFixture {
 #[test]
 fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     let test_dir = TestDirectory::new();
-    let (Some(python), Some(minio)) = (find_python_tool("python"), Minio::start()) else {
+    let (Some(python_path), Some(minio)) = (find_python_tool("python"), MinioServer::start())
+    else {
         return;
     };
     let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
     let mut fixture = ImportFixture {
         cluster: TestCluster::start(&test_dir, 2, &["--nodes", "3", "--rdma", &rdma_address]),
         minio,
-        python_path: python,
+        python_path,
     };
     fixture.run_client_phase("populate");
     let minio_endpoint = fixture.minio.endpoint.clone();
-    let import_start_line = |bucket: &str, options: &str| {
+    let import_start_command = |bucket: &str, options: &str| {
         format!("import start --from {minio_endpoint} --bucket {bucket} {options}")
     };
     assert!(
         !fixture
-            .run_tenfour_unchecked(&import_start_line("plain", "--concurrency 1"))
+            .run_tenfour_unchecked(&import_start_command("plain", "--concurrency 1"))
             .status
             .success(),
         "an import must be rejected until its source is added as a remote"
     );
     fixture.tenfour(&format!(
         "remote add old {minio_endpoint} --access-key {}",
-        Minio::ACCESS_KEY
+        MinioServer::ACCESS_KEY
     ));
 
     // At 1 byte per second, the background copy makes no progress, so every client read must be
     // served from MinIO.
-    for bucket in BUCKETS {
-        let start_report =
-            fixture.tenfour(&import_start_line(bucket, "--bandwidth 1 --concurrency 1"));
+    for bucket in BUCKET_NAMES {
+        let start_report = fixture.tenfour(&import_start_command(
+            bucket,
+            "--bandwidth 1 --concurrency 1",
+        ));
         assert!(
             start_report["settings"]
                 .as_array()
@@ -214,7 +220,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     fixture.minio.kill();
     fixture.run_client_phase("outage");
     fixture.tenfour("status");
-    fixture.tenfour(&import_start_line("locked", "--concurrency 2"));
+    fixture.tenfour(&import_start_command("locked", "--concurrency 2"));
     fixture.minio.restart();
 
     fixture.tenfour("import cancel --bucket plain");
@@ -229,8 +235,8 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     );
     fixture.run_client_phase("cancelled");
 
-    for bucket in BUCKETS {
-        fixture.tenfour(&import_start_line(
+    for bucket in BUCKET_NAMES {
+        fixture.tenfour(&import_start_command(
             bucket,
             "--bandwidth 2MiB --concurrency 4",
         ));
@@ -239,9 +245,9 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     // Split metadata group 1 during the import. That group also stores the import's progress.
     fixture.tenfour("admin split-group 1 --yes");
     // Kill gateways during the import. The cluster's supervisor restarts them.
-    for name in ["gateway-1", "gateway-2", "gateway-1"] {
+    for gateway_name in ["gateway-1", "gateway-2", "gateway-1"] {
         std::thread::sleep(Duration::from_secs(3));
-        send_signal(&fixture.cluster.pids_by_name(name), "-KILL");
+        send_signal(&fixture.cluster.pids_by_name(gateway_name), "-KILL");
     }
     fixture.wait_until_copied();
     fixture.poll_command_until("status", |status| {
@@ -252,7 +258,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
 
     fixture
         .minio
-        .mc(&["legalhold", "set", "minio/locked/retained"]);
+        .run_mc(&["legalhold", "set", "minio/locked/retained"]);
     fixture.run_client_phase("change-source");
     let output = fixture.run_tenfour_unchecked("import verify --bucket locked");
     let verify_report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -261,11 +267,11 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         "{verify_report}"
     );
     for bucket in ["plain", "locked"] {
-        fixture.tenfour(&import_start_line(bucket, "--bandwidth 0"));
+        fixture.tenfour(&import_start_command(bucket, "--bandwidth 0"));
     }
     fixture.wait_until_copied();
 
-    for bucket in BUCKETS {
+    for bucket in BUCKET_NAMES {
         let verify_report =
             fixture.tenfour(&format!("import verify --read-data --bucket {bucket}"));
         assert!(verify_report["equal"].as_u64() > Some(0), "{verify_report}");
@@ -280,7 +286,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
 /// The cluster is configured as its own remote, so that a single cluster suffices to test import
 /// cycles.
 #[test]
-fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
+fn import_over_tls_rejects_cycles_and_honors_forget_deletions_flag() {
     let test_dir = TestDirectory::new();
     let openssl_arguments = "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=tenfour -addext subjectAltName=IP:127.0.0.1 \
          -addext basicConstraints=critical,CA:FALSE -keyout key.pem -out cert.pem";
@@ -317,7 +323,7 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
             "{command_line}: {output:?}"
         );
     };
-    let http_status_of = |method: Method, bucket: &str, private_key_path: &str| {
+    let http_status_of = |method: Method, bucket: &str, object_key: &str| {
         let endpoint = Endpoint {
             ca_file: Some(PathBuf::from(&certificate_path)),
             ..Endpoint::new(&url, "us-east-1", access_key).expect("an endpoint")
@@ -325,32 +331,32 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
         block_on(async {
             let client = RemoteClient::new(endpoint, secret_key).expect("a client");
             let response = client
-                .request(method, bucket, private_key_path)
+                .request(method, bucket, object_key)
                 .send_ignoring_status()
                 .await;
             response.expect("a response").status
         })
     };
-    for private_key_path in ["", "kept", "deleted"] {
-        assert_eq!(http_status_of(Method::PUT, "first", private_key_path), 200);
+    for object_key in ["", "kept", "deleted"] {
+        assert_eq!(http_status_of(Method::PUT, "first", object_key), 200);
     }
 
-    let add_remote_line = format!("remote add self {url} --access-key {access_key}");
-    assert_command_outcome(false, &add_remote_line);
+    let add_remote_command = format!("remote add self {url} --access-key {access_key}");
+    assert_command_outcome(false, &add_remote_command);
     assert_command_outcome(
         true,
-        &format!("{add_remote_line} --ca-file {certificate_path}"),
+        &format!("{add_remote_command} --ca-file {certificate_path}"),
     );
     assert_command_outcome(false, "import start --from self/first --bucket first");
     assert_command_outcome(true, "import start --from self/first --bucket second");
     assert_command_outcome(false, "import start --from self/second --bucket first");
     assert_eq!(http_status_of(Method::DELETE, "second", "deleted"), 204);
 
-    for (cancel_line, expected_status) in [
+    for (cancel_command, expected_status) in [
         ("import cancel --bucket second", 404),
         ("import cancel --bucket second --forget-deletions", 200),
     ] {
-        assert_command_outcome(true, cancel_line);
+        assert_command_outcome(true, cancel_command);
         assert_command_outcome(true, "import start --from self/first --bucket second");
         assert_eq!(
             http_status_of(Method::GET, "second", "deleted"),

@@ -1,7 +1,7 @@
 //! Imports the users of a real MinIO, and compares their permissions in MinIO and in tenfour.
 
 use crate::common::{TestCluster, TestDirectory, find_python_tool, tenfour_binary};
-use crate::minio::Minio;
+use crate::minio::MinioServer;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -17,14 +17,14 @@ fn policy_statement(effect: &str, actions: &[&str], resource: &str) -> Value {
 
 /// Runs `mc admin` with the space-separated arguments in `command_line`. The placeholder `SECRET`
 /// stands for `SECRET_KEY`, which cannot appear directly because it contains a space.
-fn run_mc_admin(minio: &Minio, command_line: &str) {
+fn run_mc_admin(minio: &MinioServer, command_line: &str) {
     let words = command_line
         .split(' ')
         .map(|word| if word == "SECRET" { SECRET_KEY } else { word });
-    minio.mc(&["admin"].into_iter().chain(words).collect::<Vec<_>>());
+    minio.run_mc(&["admin"].into_iter().chain(words).collect::<Vec<_>>());
 }
 
-fn create_policies(minio: &Minio) {
+fn create_policies(minio: &MinioServer) {
     let mut list_own_prefix = policy_statement("Allow", &["s3:ListBucket"], "data");
     list_own_prefix["Condition"] = json!({ "StringLike": { "s3:prefix": ["${aws:username}/*"] } });
     list_own_prefix["Sid"] = json!("list-own prefix");
@@ -38,7 +38,7 @@ fn create_policies(minio: &Minio) {
         "s3:DeleteObjectVersion",
         "s3:GetObjectVersionTagging",
     ];
-    for (name, statements) in [
+    for (policy_name, statements) in [
         ("home", vec![access_own_prefix, list_own_prefix]),
         (
             "data-bucket",
@@ -69,14 +69,18 @@ fn create_policies(minio: &Minio) {
             vec![policy_statement("Allow", &version_actions, "*")],
         ),
     ] {
-        let document = json!({ "Version": "2012-10-17", "Statement": statements });
-        std::fs::write(minio.path().join(name), document.to_string()).expect("a policy file");
-        run_mc_admin(minio, &format!("policy create minio {name} {name}"));
+        let policy_document = json!({ "Version": "2012-10-17", "Statement": statements });
+        std::fs::write(minio.path().join(policy_name), policy_document.to_string())
+            .expect("a policy file");
+        run_mc_admin(
+            minio,
+            &format!("policy create minio {policy_name} {policy_name}"),
+        );
     }
 }
 
 /// Creates the test's users, groups and service accounts in MinIO. Returns all their access keys.
-fn create_identities(minio: &Minio) -> Vec<&'static str> {
+fn create_identities(minio: &MinioServer) -> Vec<&'static str> {
     let users_and_policies = [
         ("alice", ""),
         ("Alice", ""),
@@ -104,12 +108,12 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         ("root-job", "minio-root"),
         ("root-limited", "minio-root --policy logs"),
     ];
-    for (name, policies) in users_and_policies {
-        run_mc_admin(minio, &format!("user add minio {name} SECRET"));
-        if !policies.is_empty() {
+    for (user_name, policy_names) in users_and_policies {
+        run_mc_admin(minio, &format!("user add minio {user_name} SECRET"));
+        if !policy_names.is_empty() {
             run_mc_admin(
                 minio,
-                &format!("policy attach minio {policies} --user {name}"),
+                &format!("policy attach minio {policy_names} --user {user_name}"),
             );
         }
     }
@@ -120,7 +124,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
             &format!("user svcacct add minio {parent_and_options} {credential_args}"),
         );
     }
-    for line in [
+    for command_line in [
         "group add minio staff alice Alice",
         "policy attach minio home --group staff",
         "group add minio former suspended",
@@ -128,7 +132,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         "user disable minio retired",
         "user svcacct disable minio reader-off",
     ] {
-        run_mc_admin(minio, line);
+        run_mc_admin(minio, command_line);
     }
     let user_access_keys = users_and_policies.map(|(key, _)| key).into_iter();
     user_access_keys
@@ -152,7 +156,7 @@ fn run_import_iam(cluster: &TestCluster, archive_path: &Path, options: &[&str]) 
 #[test]
 fn imported_keys_have_the_rights_that_they_had_in_minio() {
     let test_dir = TestDirectory::new();
-    let (Some(python), Some(minio)) = (find_python_tool("python"), Minio::start()) else {
+    let (Some(python), Some(minio)) = (find_python_tool("python"), MinioServer::start()) else {
         return;
     };
     create_policies(&minio);
@@ -162,20 +166,29 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
 
     // Without `--root-user`, the import skips the two service accounts of MinIO's root user.
-    let (succeeded, dry_run) = run_import_iam(&cluster, &archive_path, &["--dry-run"]);
-    assert!(!succeeded && dry_run["skipped"] == 2, "{dry_run:#}");
-    let (_, first_run) = run_import_iam(&cluster, &archive_path, &[]);
-    assert_eq!(first_run["items"], dry_run["items"]);
-    assert_eq!(first_run["unchanged"], 0);
+    let (succeeded, dry_run_report) = run_import_iam(&cluster, &archive_path, &["--dry-run"]);
+    assert!(
+        !succeeded && dry_run_report["skipped"] == 2,
+        "{dry_run_report:#}"
+    );
+    let (_, first_report) = run_import_iam(&cluster, &archive_path, &[]);
+    assert_eq!(first_report["items"], dry_run_report["items"]);
+    assert_eq!(first_report["unchanged"], 0);
 
     // Export again. MinIO orders the elements of lists differently in each export. The import must
     // still report the already imported items as unchanged.
     std::fs::remove_file(&archive_path).expect("failed to remove the export");
     run_mc_admin(&minio, "cluster iam export minio");
-    let (succeeded, second_run) =
-        run_import_iam(&cluster, &archive_path, &["--root-user", Minio::ACCESS_KEY]);
-    assert!(succeeded && second_run["created"] == 2, "{second_run:#}");
-    assert_eq!(second_run["unchanged"], first_run["created"]);
+    let (succeeded, second_report) = run_import_iam(
+        &cluster,
+        &archive_path,
+        &["--root-user", MinioServer::ACCESS_KEY],
+    );
+    assert!(
+        succeeded && second_report["created"] == 2,
+        "{second_report:#}"
+    );
+    assert_eq!(second_report["unchanged"], first_report["created"]);
 
     let root_credentials = &cluster.credentials;
     let output = Command::new(python)
@@ -183,7 +196,11 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
             env!("CARGO_MANIFEST_DIR"),
             "/tests/minio_rights.py"
         ))
-        .args([&minio.endpoint, Minio::ACCESS_KEY, Minio::SECRET_KEY])
+        .args([
+            &minio.endpoint,
+            MinioServer::ACCESS_KEY,
+            MinioServer::SECRET_KEY,
+        ])
         .args([
             &cluster.endpoints[0],
             &root_credentials.access_key,
@@ -194,7 +211,8 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
         .env("AWS_EC2_METADATA_DISABLED", "true")
         .output()
         .expect("failed to run Python");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{text}");
+    let output_text =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{output_text}");
     cluster.stop();
 }

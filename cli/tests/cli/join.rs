@@ -16,7 +16,7 @@ use tenfour_daemon::connect::connect;
 use tenfour_types::MetaGroupId;
 
 /// Long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The `cluster.toml` of every host. The placeholder `ETC` is replaced with that host's
 /// configuration directory.
@@ -109,11 +109,11 @@ impl SimulatedHosts {
     }
 
     /// Runs `tenfour join` for a new host at address `127.78.0.{last_octet}`.
-    fn join(
+    fn run_join(
         &self,
         host: &str,
         last_octet: u32,
-        seed_address: &str,
+        replica_address: &str,
         token: &str,
         extra_args: &[&str],
     ) -> Output {
@@ -125,7 +125,7 @@ impl SimulatedHosts {
         command
             .args([
                 "join",
-                seed_address,
+                replica_address,
                 "--host",
                 host,
                 "--into",
@@ -146,10 +146,10 @@ impl SimulatedHosts {
         let config_path = self.config_dir("store").join("cluster.toml");
         let check_voters = || {
             block_on(async {
-                let mut cluster_config =
+                let mut cluster_section =
                     read_cluster_section(&config_path).expect("failed to read cluster.toml");
-                cluster_config.add_known_replicas(&config_path);
-                let status = connect(&cluster_config).await.ok()?.status().await.ok()?;
+                cluster_section.add_known_replicas(&config_path);
+                let status = connect(&cluster_section).await.ok()?.status().await.ok()?;
                 let has_expected_voters = |group_id| {
                     status
                         .group_status(MetaGroupId(group_id))
@@ -171,12 +171,12 @@ impl SimulatedHosts {
     /// Waits until the host `store` has cached exactly the replica addresses `127.78.0.N`, for each
     /// `N` in `last_octets`. The cache is the file `metadata-replicas`.
     fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
-        let cache_file = self.config_dir("store").join("metadata-replicas");
+        let cache_path = self.config_dir("store").join("metadata-replicas");
         let expected_addresses: BTreeSet<String> = last_octets
             .iter()
             .map(|last_octet| format!("127.78.0.{last_octet}:9101"))
             .collect();
-        let read_cache = || fs::read_to_string(&cache_file).unwrap_or_default();
+        let read_cache = || fs::read_to_string(&cache_path).unwrap_or_default();
         wait_until(
             || {
                 read_cache()
@@ -186,7 +186,7 @@ impl SimulatedHosts {
                     .collect::<BTreeSet<_>>()
                     == expected_addresses
             },
-            &cache_file,
+            &cache_path,
         );
     }
 }
@@ -195,7 +195,7 @@ fn wait_until(condition: impl Fn() -> bool, file_shown_on_timeout: &Path) {
     let started_at = Instant::now();
     while !condition() {
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "{}",
             fs::read_to_string(file_shown_on_timeout).unwrap_or_default()
         );
@@ -203,11 +203,11 @@ fn wait_until(condition: impl Fn() -> bool, file_shown_on_timeout: &Path) {
     }
 }
 
-fn run_admin(arguments: &[&str], config_file: &str) -> String {
+fn run_admin(arguments: &[&str], config_path: &str) -> String {
     let output = Command::new(tenfour_binary())
         .arg("admin")
         .args(arguments)
-        .args(["--config", config_file])
+        .args(["--config", config_path])
         .output();
     let output = output.expect("failed to run the command");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
@@ -254,13 +254,13 @@ fn all_replicas_are_replaced_without_editing_files() {
         &["token", "revoke", &revoked_token],
         &hosts.config_file("meta-2"),
     );
-    let revoked_token_output = hosts.join("new-node", 5, "127.78.0.3", &revoked_token, &[]);
+    let revoked_token_output = hosts.run_join("new-node", 5, "127.78.0.3", &revoked_token, &[]);
     assert!(
         !revoked_token_output.status.success()
             && stdout_and_stderr(&revoked_token_output).contains("revoked"),
         "{revoked_token_output:?}"
     );
-    let unknown_token_output = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
+    let unknown_token_output = hosts.run_join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
         !unknown_token_output.status.success()
             && stdout_and_stderr(&unknown_token_output)
@@ -278,7 +278,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         list_output.contains(&token[..16]) && !list_output.contains(&token[16..]),
         "{list_output}"
     );
-    let gateway_role_output = hosts.join(
+    let gateway_role_output = hosts.run_join(
         "new-node",
         5,
         "127.78.0.1",
@@ -294,7 +294,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         .join("disk-7")
         .display()
         .to_string();
-    let join_output = hosts.join(
+    let join_output = hosts.run_join(
         "new-node",
         5,
         "127.78.0.1",
@@ -317,15 +317,15 @@ fn all_replicas_are_replaced_without_editing_files() {
         (second_replica, "meta-2", "127.78.0.3", [3, 6, 7]),
         (third_replica, "3", "127.78.0.6", [6, 7, 8]),
     ];
-    for ((old_replica, lost_host, seed_address, expected_voter_ids), last_octet) in
+    for ((old_replica, lost_host, replica_address, expected_voter_ids), last_octet) in
         replacements.into_iter().zip(6..)
     {
         drop(old_replica);
         let host = format!("new-meta-{last_octet}");
-        let join_output = hosts.join(
+        let join_output = hosts.run_join(
             &host,
             last_octet,
-            seed_address,
+            replica_address,
             &token,
             &["--replace", lost_host, "--json"],
         );

@@ -31,8 +31,8 @@ fn io_errors_name_the_path() {
     // Use a path whose parent is a regular file, because even root cannot open such a path.
     // Removing a file's permissions would not stop root.
     let invalid_path = format!("{regular_file}/below");
-    let write_config = |name: &str, options: &str, key_file: &str| {
-        let config_path = temp_path(name);
+    let write_config = |file_name: &str, options: &str, key_file: &str| {
+        let config_path = temp_path(file_name);
         std::fs::write(
             &config_path,
             format!("{options}\n{CLUSTER_SECTION}key_file = '{key_file}'\n"),
@@ -115,7 +115,7 @@ fn error_has_priority_prefix_only_if_stderr_is_the_journal() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let log_path = temp_dir.path().join("log");
     let log_metadata = File::create(&log_path)
-        .and_then(|log| log.metadata())
+        .and_then(|log_file| log_file.metadata())
         .expect("failed to create the log");
     let stderr = run_with_journal_stream(
         &log_path,
@@ -140,7 +140,7 @@ fn error_has_priority_prefix_only_if_stderr_is_the_journal() {
 #[test]
 fn broken_pipe_exits_quietly_with_sigpipe_status() {
     let (stdout_reader, stdout_writer) = std::io::pipe().expect("a pipe");
-    let arguments = [
+    let bench_args = [
         "bench",
         "encode",
         "--shards",
@@ -153,7 +153,7 @@ fn broken_pipe_exits_quietly_with_sigpipe_status() {
     let (mut stderr_reader, stderr_writer) = std::io::pipe().expect("a pipe");
     let mut command = Command::new(tenfour_binary());
     command
-        .args(arguments)
+        .args(bench_args)
         .stdin(Stdio::null())
         .stdout(stdout_writer)
         .stderr(stderr_writer);
@@ -231,7 +231,7 @@ fn doctor_fails_on_fatal_findings() {
         stdout.lines().any(|line| line == "mount /mnt/disk-1"),
         "{stdout}"
     );
-    let (_, report) = run_doctor(&["--json"]);
-    let report: serde_json::Value = serde_json::from_str(&report).expect("JSON");
+    let (_, report_text) = run_doctor(&["--json"]);
+    let report: serde_json::Value = serde_json::from_str(&report_text).expect("JSON");
     assert_eq!(report["findings"][0]["about"], "disks", "{report}");
 }

@@ -18,14 +18,14 @@ use tenfour_daemon::config::{self, GatewayFile, TracingSection};
 use tenfour_daemon::log::LogFormat;
 
 /// Long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(awaited_state: &str, mut condition: impl FnMut() -> bool) {
     let started_at = Instant::now();
     while !condition() {
         assert!(
-            started_at.elapsed() < TIMEOUT,
-            "timed out waiting until {description}"
+            started_at.elapsed() < WAIT_TIMEOUT,
+            "timed out waiting until {awaited_state}"
         );
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -73,12 +73,15 @@ fn slow_disk_is_reported_within_a_minute() {
     let started_at = Instant::now();
     let (stop_tx, stop_rx) = mpsc::channel::<()>();
     let load_thread = std::thread::spawn(move || {
-        for number in 0.. {
+        for object_number in 0.. {
             if stop_rx.try_recv().is_ok() {
                 return;
             }
-            block_on(client.put(&format!("object {number}"), Pattern::new(number, 100_000)))
-                .expect("put");
+            block_on(client.put(
+                &format!("object {object_number}"),
+                Pattern::new(object_number, 100_000),
+            ))
+            .expect("put");
         }
     });
     loop {
@@ -101,7 +104,7 @@ fn slow_disk_is_reported_within_a_minute() {
             );
             break;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "{top_report}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{top_report}");
     }
     let top_output =
         String::from_utf8(run_tenfour(&cluster, &["top", "--once"]).stdout).expect("text");
@@ -162,15 +165,15 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
 /// query.
 fn referenced_metric_names() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-    let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
+    let dashboard_paths = std::fs::read_dir(deploy_dir.join("grafana"))
         .expect("failed to list the dashboards")
         .flatten()
         .map(|entry| entry.path());
     let mut metric_names = BTreeSet::new();
-    for path in dashboards.chain([deploy_dir.join("prometheus/tenfour.rules.yml")]) {
+    for path in dashboard_paths.chain([deploy_dir.join("prometheus/tenfour.rules.yml")]) {
         let text =
             std::fs::read_to_string(&path).expect("failed to read a dashboard or rules file");
-        let expressions: String = match path
+        let query_text: String = match path
             .extension()
             .is_some_and(|extension| extension == "json")
         {
@@ -185,10 +188,10 @@ fn referenced_metric_names() -> BTreeSet<String> {
             }
             false => text,
         };
-        let words = expressions
+        let identifiers = query_text
             .split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
         metric_names.extend(
-            words
+            identifiers
                 .filter(|word| word.starts_with("tenfour_"))
                 .map(str::to_owned),
         );
@@ -203,7 +206,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let (collector_url, trace_receiver) = start_mock_collector();
     let mut gateway_config: GatewayFile =
-        config::read(&cluster.data_dir.join("gateway-1/config.toml"))
+        config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml"))
             .expect("failed to read the gateway's configuration file");
     let first_port = first_free_port(2);
     let (s3_address, metrics_listen_address) = (
@@ -230,7 +233,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     });
     let [config_path, log_path] =
         ["another.toml", "another.log"].map(|name| temp_dir.path().join(name));
-    config::write_private(&config_path, &gateway_config)
+    config::write_private_toml(&config_path, &gateway_config)
         .expect("failed to write the gateway's configuration");
     let mut command = Command::new(tenfour_binary());
     command
@@ -274,7 +277,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     while traced_disk_ids.len() < 14 {
         let trace_batch: Value = serde_json::from_str(
             &trace_receiver
-                .recv_timeout(TIMEOUT)
+                .recv_timeout(WAIT_TIMEOUT)
                 .expect("timed out waiting for traces"),
         )
         .expect("JSON");
@@ -300,23 +303,23 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let (_exporter, exporter_address) = cluster.start_exporter();
     // Ignore `tenfour_event_target_failing`, which is exported only if a destination for bucket
     // notifications is configured.
-    let mut missing_metrics = referenced_metric_names();
-    assert!(missing_metrics.remove("tenfour_event_target_failing"));
+    let mut missing_metric_names = referenced_metric_names();
+    assert!(missing_metric_names.remove("tenfour_event_target_failing"));
     // The replication metrics need a replicated bucket, so `replication.py` checks them instead.
-    missing_metrics.retain(|metric| !metric.starts_with("tenfour_replication_"));
+    missing_metric_names.retain(|metric| !metric.starts_with("tenfour_replication_"));
     wait_until("all metrics are exported", || {
         let metrics_text = [
             http_get(&exporter_address, "/metrics"),
             http_get(&metrics_address, "/metrics"),
         ]
         .concat();
-        let exported_metrics: BTreeSet<_> = metrics_text
+        let exported_metric_names: BTreeSet<_> = metrics_text
             .lines()
             .filter_map(|line| line.split(['{', ' ']).next())
             .collect();
-        missing_metrics.retain(|metric| !exported_metrics.contains(metric.as_str()));
-        eprintln!("metrics not yet exported: {missing_metrics:?}");
-        missing_metrics.is_empty()
+        missing_metric_names.retain(|metric| !exported_metric_names.contains(metric.as_str()));
+        eprintln!("metrics not yet exported: {missing_metric_names:?}");
+        missing_metric_names.is_empty()
     });
     let gateway_metrics_text = http_get(&metrics_address, "/metrics");
     let put_series_suffix =
@@ -349,7 +352,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let has_debug_lines = || read_log_lines().iter().any(|line| line["level"] == "DEBUG");
     assert!(!read_log_lines().is_empty() && !has_debug_lines());
     gateway_config.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
-    config::write_private(&config_path, &gateway_config)
+    config::write_private_toml(&config_path, &gateway_config)
         .expect("failed to write the gateway's configuration");
     send_signal(&[extra_gateway.0.id()], "-HUP");
     wait_until("the gateway logs requests", || {
@@ -368,12 +371,12 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
             archive_path.to_str().expect("text"),
         ],
     );
-    let summary: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let bundle_summary: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(
-        summary["bytes"],
+        bundle_summary["bytes"],
         archive_path.metadata().expect("the bundle").len()
     );
-    assert_eq!(summary["files"][0]["name"], "version.txt");
+    assert_eq!(bundle_summary["files"][0]["name"], "version.txt");
     let table_of_contents = String::from_utf8(output.stderr).expect("text");
     for archive_member in [
         "status.json",

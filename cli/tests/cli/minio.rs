@@ -14,17 +14,17 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A MinIO server with one disk, which supports versioning and object lock. Dropping it kills the
 /// server and deletes its data.
-pub struct Minio {
+pub struct MinioServer {
     /// The URL, as `http://127.0.0.1:PORT`. It stays the same after a restart.
     pub endpoint: String,
-    /// The directory that holds the `minio` server and its command-line client, `mc`.
+    /// The directory that holds the `minio` server and its command-line client, `run_mc`.
     program_dir: PathBuf,
     // Declared before `dir`, so that the server is killed before its data is deleted.
-    server: Option<ChildGuard>,
+    server_process: Option<ChildGuard>,
     dir: TempDir,
 }
 
-impl Minio {
+impl MinioServer {
     pub const ACCESS_KEY: &str = "minio-root";
     pub const SECRET_KEY: &str = "minio-root-secret";
 
@@ -33,7 +33,7 @@ impl Minio {
         let mut minio = Self {
             endpoint: format!("http://127.0.0.1:{}", first_free_port(1)),
             program_dir: find_program_dir()?,
-            server: None,
+            server_process: None,
             dir: tempfile::tempdir().expect("a temporary directory"),
         };
         minio.restart();
@@ -42,7 +42,7 @@ impl Minio {
 
     /// Kills the server with SIGKILL, and keeps its data.
     pub fn kill(&mut self) {
-        self.server = None;
+        self.server_process = None;
     }
 
     /// Starts the server with the same port and data directory as before, and waits until it serves
@@ -50,7 +50,7 @@ impl Minio {
     pub fn restart(&mut self) {
         self.kill();
         let log_path = self.dir.path().join("minio.log");
-        let log = File::create(&log_path).expect("failed to create MinIO's log");
+        let log_file = File::create(&log_path).expect("failed to create MinIO's log");
         let child = self
             .isolated_command("minio")
             .args(["server", "--quiet", "--address", self.address(), "data"])
@@ -62,14 +62,14 @@ impl Minio {
             // With this setting, MinIO accepts a data directory on the root file system and
             // preallocates less memory.
             .env("MINIO_CI_CD", "on")
-            .stdout(log.try_clone().expect("failed to share MinIO's log"))
-            .stderr(log)
+            .stdout(log_file.try_clone().expect("failed to share MinIO's log"))
+            .stderr(log_file)
             .spawn()
             .expect("failed to run minio");
-        let mut server = ChildGuard(child);
+        let mut server_process = ChildGuard(child);
         let started_at = Instant::now();
         while !self.is_ready() {
-            let is_running = matches!(server.0.try_wait(), Ok(None));
+            let is_running = matches!(server_process.0.try_wait(), Ok(None));
             assert!(
                 is_running && started_at.elapsed() < START_TIMEOUT,
                 "MinIO did not start: {}",
@@ -77,7 +77,7 @@ impl Minio {
             );
             std::thread::sleep(Duration::from_millis(50));
         }
-        self.server = Some(server);
+        self.server_process = Some(server_process);
     }
 
     /// Returns a client with the root user's key.
@@ -86,23 +86,23 @@ impl Minio {
         S3::new(&self.endpoint, "us-east-1", bucket, access_key, secret_key).expect("a client")
     }
 
-    /// Returns the working directory of `mc`. Relative paths in its arguments refer to this
+    /// Returns the working directory of `run_mc`. Relative paths in its arguments refer to this
     /// directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Runs `mc`, asserts that it succeeds, and returns its standard output. In `args`, this server
+    /// Runs `run_mc`, asserts that it succeeds, and returns its standard output. In `args`, this server
     /// has the alias `minio`, so `minio/photos` names the bucket `photos`.
-    pub fn mc(&self, args: &[&str]) -> String {
-        let output = self.try_mc(args);
+    pub fn run_mc(&self, args: &[&str]) -> String {
+        let output = self.run_mc_unchecked(args);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "mc {args:?}: {stdout}{stderr}");
         stdout
     }
 
-    pub fn try_mc(&self, args: &[&str]) -> Output {
+    pub fn run_mc_unchecked(&self, args: &[&str]) -> Output {
         let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
         let url = format!("http://{access_key}:{secret_key}@{}", self.address());
         self.isolated_command("mc")
@@ -115,8 +115,8 @@ impl Minio {
 
     /// Returns a command with a cleared environment, so that it does not inherit the developer's
     /// settings, credentials or proxies.
-    fn isolated_command(&self, program: &str) -> Command {
-        let mut command = Command::new(self.program_dir.join(program));
+    fn isolated_command(&self, program_name: &str) -> Command {
+        let mut command = Command::new(self.program_dir.join(program_name));
         command
             .current_dir(self.path())
             .env_clear()
@@ -144,15 +144,18 @@ impl Minio {
     }
 }
 
-/// Finds the directory that holds `minio` and `mc`. Both must be in the same directory, because an
-/// `mc` on its own may be Midnight Commander.
+/// Finds the directory that holds `minio` and `run_mc`. Both must be in the same directory, because an
+/// `run_mc` on its own may be Midnight Commander.
 ///
 /// Searches `PATH` first, because `./check` puts the pinned versions at its front. Then searches
 /// Cargo's `target` directory.
 fn find_program_dir() -> Option<PathBuf> {
-    let find_in_path = |programs: &[&str]| {
-        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
-            .find(|dir| programs.iter().all(|program| dir.join(program).is_file()))
+    let find_in_path = |program_names: &[&str]| {
+        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).find(|dir| {
+            program_names
+                .iter()
+                .all(|program| dir.join(program).is_file())
+        })
     };
     find_in_path(&["minio", "mc"]).or_else(|| {
         if find_in_path(&["micromamba"]).is_none() {
@@ -165,21 +168,21 @@ fn find_program_dir() -> Option<PathBuf> {
 
 #[test]
 fn minio_keeps_locked_versions_across_a_restart() {
-    let Some(mut minio) = Minio::start() else {
+    let Some(mut minio) = MinioServer::start() else {
         return;
     };
-    minio.mc(&["mb", "--with-lock", "minio/photos"]);
+    minio.run_mc(&["mb", "--with-lock", "minio/photos"]);
     let client = minio.client("photos");
     crate::common::block_on(async {
         for content in ["first", "second"] {
             client.put("cat", content.to_owned()).await.expect("PUT");
         }
     });
-    minio.mc(&["legalhold", "set", "minio/photos/cat"]);
+    minio.run_mc(&["legalhold", "set", "minio/photos/cat"]);
     minio.kill();
     minio.restart();
-    let versions = minio.mc(&["ls", "--versions", "minio/photos"]);
-    assert_eq!(versions.lines().count(), 2, "{versions}");
-    let legal_hold_info = minio.mc(&["legalhold", "info", "minio/photos/cat"]);
+    let version_listing = minio.run_mc(&["ls", "--versions", "minio/photos"]);
+    assert_eq!(version_listing.lines().count(), 2, "{version_listing}");
+    let legal_hold_info = minio.run_mc(&["legalhold", "info", "minio/photos/cat"]);
     assert!(legal_hold_info.contains("ON"), "{legal_hold_info}");
 }

@@ -12,7 +12,7 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, Credentials};
 
 /// Long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const DATA_HOST_LOSS_WARNING: &str = "does not survive the loss of a host";
 
 fn run_tenfour(arguments: &[&str]) -> Output {
@@ -55,7 +55,7 @@ fn wait_until_ready(config_dir: &Path, host: &str, role: &str) {
         .contains("tenfour: ready")
     {
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "{}",
             std::fs::read_to_string(&log_path).unwrap_or_default()
         );
@@ -157,7 +157,7 @@ fn three_hosts_run_from_one_config_file() {
     processes.insert(0, start_process(&config_dir, "storage-3", "gateway"));
     wait_until_ready(&config_dir, "storage-3", "gateway");
 
-    let credentials: Credentials = config::read(&config_dir.join("credentials"))
+    let credentials: Credentials = config::read_toml_file(&config_dir.join("credentials"))
         .expect("failed to read root's credentials file");
     let endpoint = "http://127.77.0.3:9000";
     let client = S3::new(
@@ -201,7 +201,7 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
             .display()
             .to_string();
         let host_pattern = format!("storage-{{1...{host_count}}}");
-        let options = [
+        let config_new_args = [
             "--hosts",
             &host_pattern,
             "--replicas",
@@ -211,7 +211,7 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
             "--capacity",
             "1GiB",
         ];
-        let output = run_tenfour(&[&["config", "new", &config_dir][..], &options].concat());
+        let output = run_tenfour(&[&["config", "new", &config_dir][..], &config_new_args].concat());
         assert!(output.status.success(), "{output:?}");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(

@@ -22,7 +22,7 @@ use tenfour_report::units::Period;
 use tenfour_types::LeaseId;
 
 /// Long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
@@ -80,7 +80,7 @@ fn wait_until(awaited_state: &str, condition: impl Fn() -> bool) {
     let started_at = Instant::now();
     while !condition() {
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "timed out waiting until {awaited_state}"
         );
         std::thread::sleep(Duration::from_millis(50));
@@ -94,15 +94,15 @@ struct ExtraGatewayLauncher<'a> {
 }
 
 impl ExtraGatewayLauncher<'_> {
-    fn start(&self, configure: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
+    fn start(&self, edit_config: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
         let mut gateway_config: GatewayFile =
-            config::read(&self.cluster.data_dir.join("gateway-1/config.toml"))
+            config::read_toml_file(&self.cluster.data_dir.join("gateway-1/config.toml"))
                 .expect("failed to read the gateway's configuration file");
         (gateway_config.name, gateway_config.counters) = (Some("another".to_owned()), None);
-        configure(&mut gateway_config);
+        edit_config(&mut gateway_config);
         let [config_path, log_path] =
             ["another.toml", "another.log"].map(|name| self.test_dir.path().join(name));
-        config::write_private(&config_path, &gateway_config)
+        config::write_private_toml(&config_path, &gateway_config)
             .expect("failed to write the gateway's configuration");
         let mut command = Command::new(tenfour_binary());
         command
@@ -111,10 +111,11 @@ impl ExtraGatewayLauncher<'_> {
             .arg(config_path)
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        let stderr = std::fs::File::create(&log_path).expect("failed to create the gateway's log");
+        let log_file =
+            std::fs::File::create(&log_path).expect("failed to create the gateway's log");
         (
             command
-                .stderr(stderr)
+                .stderr(log_file)
                 .spawn()
                 .expect("failed to start the gateway"),
             log_path,
@@ -122,8 +123,8 @@ impl ExtraGatewayLauncher<'_> {
     }
 
     /// Starts a gateway that must fail, and returns its log.
-    fn start_expecting_failure(&self, configure: impl FnOnce(&mut GatewayFile)) -> String {
-        let (mut child, log_path) = self.start(configure);
+    fn start_expecting_failure(&self, edit_config: impl FnOnce(&mut GatewayFile)) -> String {
+        let (mut child, log_path) = self.start(edit_config);
         assert!(
             !child
                 .wait()
@@ -135,7 +136,7 @@ impl ExtraGatewayLauncher<'_> {
 }
 
 #[test]
-fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
+fn gateway_is_ready_even_if_console_port_is_taken() {
     let test_dir = TestDirectory::new();
     let console_port = first_free_port(2);
     let cluster = TestCluster::start(
@@ -169,9 +170,9 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
         cluster: &cluster,
         test_dir: &test_dir,
     };
-    let (child, log_path) = launcher
+    let (extra_gateway, log_path) = launcher
         .start(|gateway_config| gateway_config.listen = ([127, 0, 0, 1], console_port + 1).into());
-    let child = ChildGuard(child);
+    let extra_gateway = ChildGuard(extra_gateway);
     wait_until("the extra gateway is ready without a console", || {
         returns_200(console_port + 1, "/-/ready")
     });
@@ -179,7 +180,7 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
     wait_until("the gateway logs the console failure", || {
         read_log().contains("failed to serve the console")
     });
-    drop(child);
+    drop(extra_gateway);
     cluster.stop();
 }
 
@@ -187,7 +188,7 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
 fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let gateway_names = || gateway_leases(&cluster).into_values().collect::<Vec<_>>();
+    let lease_holder_names = || gateway_leases(&cluster).into_values().collect::<Vec<_>>();
     let (initial_leases, launcher) = (
         gateway_leases(&cluster),
         ExtraGatewayLauncher {
@@ -198,16 +199,19 @@ fn gateways_drain_gracefully_and_release_leases() {
 
     // Start a second gateway with the name and port of the running one. It fails to bind the port,
     // and must not affect the running gateway's lease.
-    let log = launcher.start_expecting_failure(|gateway_config| {
+    let log_text = launcher.start_expecting_failure(|gateway_config| {
         gateway_config.name = Some("gateway-1".to_owned());
     });
-    assert!(log.contains("Another process is using the port"), "{log}");
+    assert!(
+        log_text.contains("Another process is using the port"),
+        "{log_text}"
+    );
     assert_eq!(gateway_leases(&cluster), initial_leases);
     // Start a gateway whose RDMA port is in use. It fails only after it has taken a lease, and must
     // release that lease.
     let rdma_port_holder = TcpListener::bind("127.0.0.1:0").expect("a port");
     let s3_port = first_free_port(1);
-    let log = launcher.start_expecting_failure(|gateway_config| {
+    let log_text = launcher.start_expecting_failure(|gateway_config| {
         gateway_config.listen = ([127, 0, 0, 1], s3_port).into();
         gateway_config.rdma_listen = vec![format!(
             "tcp:{}",
@@ -216,22 +220,22 @@ fn gateways_drain_gracefully_and_release_leases() {
                 .expect("failed to get the listener's address")
         )];
     });
-    assert!(log.contains("is in use"), "{log}");
-    assert_eq!(gateway_names(), ["gateway-1"]);
+    assert!(log_text.contains("is in use"), "{log_text}");
+    assert_eq!(lease_holder_names(), ["gateway-1"]);
 
-    let (child, _) = launcher.start(|gateway_config| {
+    let (extra_gateway, _) = launcher.start(|gateway_config| {
         gateway_config.listen = ([127, 0, 0, 1], s3_port).into();
         gateway_config.drain = Period(Duration::from_secs(3600));
     });
-    let mut child = ChildGuard(child);
+    let mut extra_gateway = ChildGuard(extra_gateway);
     let has_http_status = |status_line_prefix: &str, path: &str| {
         http_get(s3_port, path).is_ok_and(|response| response.starts_with(status_line_prefix))
     };
     wait_until("the extra gateway is ready", || {
         has_http_status("HTTP/1.1 200", "/-/ready")
     });
-    assert_eq!(gateway_names(), ["gateway-1", "another"]);
-    send_signal(&[child.0.id()], "-TERM");
+    assert_eq!(lease_holder_names(), ["gateway-1", "another"]);
+    send_signal(&[extra_gateway.0.id()], "-TERM");
     wait_until("the gateway reports that it is not ready", || {
         has_http_status("HTTP/1.1 503", "/-/ready")
     });
@@ -239,16 +243,16 @@ fn gateways_drain_gracefully_and_release_leases() {
         has_http_status("HTTP/1.1 200", "/-/health") && has_http_status("HTTP/1.1 403", "/"),
         "the gateway should keep serving while draining"
     );
-    send_signal(&[child.0.id()], "-TERM");
+    send_signal(&[extra_gateway.0.id()], "-TERM");
     assert!(
-        child
+        extra_gateway
             .0
             .wait()
             .expect("the gateway should terminate")
             .success()
     );
     assert_eq!(
-        gateway_names(),
+        lease_holder_names(),
         ["gateway-1"],
         "the gateway's lease should be released"
     );
@@ -310,7 +314,7 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
                 rules,
                 transition_minimum: None,
             }
-            .to_text(),
+            .to_json(),
         );
         let change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
@@ -329,7 +333,10 @@ fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
             .objects
             .is_empty()
         {
-            assert!(started_at.elapsed() < TIMEOUT, "the objects did not expire");
+            assert!(
+                started_at.elapsed() < WAIT_TIMEOUT,
+                "the objects did not expire"
+            );
             run_cluster_command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -385,11 +392,11 @@ fn command_errors_suggest_a_fix() {
     assert!(!succeeded && text.contains("BucketNotEmpty"), "{text}");
     block_on(cluster.client(0, "photos").delete("k")).expect("failed to delete the object");
     let (_, list_output) = run_admin_bucket(&["list"]);
-    let owners: Vec<_> = list_output
+    let owner_column: Vec<_> = list_output
         .lines()
         .filter_map(|line| line.split_whitespace().nth(1))
         .collect();
-    assert_eq!(owners, ["owner", "alice", "root"], "{list_output}");
+    assert_eq!(owner_column, ["owner", "alice", "root"], "{list_output}");
     assert!(
         run_admin_bucket(&["remove", "photos"]).0
             && !run_admin_bucket(&["list"]).1.contains("photos")
@@ -434,12 +441,12 @@ fn command_errors_suggest_a_fix() {
         "{}",
         output_text(&backup_list_output)
     );
-    let restore_without_into_output = run_restore(&[]);
+    let missing_destination_output = run_restore(&[]);
     assert!(
-        !restore_without_into_output.status.success()
-            && output_text(&restore_without_into_output).contains("--into DIR"),
+        !missing_destination_output.status.success()
+            && output_text(&missing_destination_output).contains("--into DIR"),
         "{}",
-        output_text(&restore_without_into_output)
+        output_text(&missing_destination_output)
     );
 }
 
@@ -665,7 +672,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let new_master_key_path = test_dir.path().join("other.key");
     std::fs::write(&new_master_key_path, "5e".repeat(32)).expect("failed to write the key file");
     let first_gateway_config: GatewayFile =
-        config::read(&cluster.data_dir.join("gateway-1/config.toml"))
+        config::read_toml_file(&cluster.data_dir.join("gateway-1/config.toml"))
             .expect("failed to read the gateway's configuration file");
     let counters_socket = first_gateway_config
         .counters
@@ -685,15 +692,21 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     wait_until("the status reports the wrong master key", || {
         fetch_status_text().contains("gateways with the wrong master key: 1")
     });
-    let log = std::fs::read_to_string(log_path).expect("failed to read the gateway's log");
-    assert!(log.contains("WRONG MASTER KEY"), "{log}");
+    let log_text = std::fs::read_to_string(log_path).expect("failed to read the gateway's log");
+    assert!(log_text.contains("WRONG MASTER KEY"), "{log_text}");
     let Credentials {
         access_key,
         secret_key,
     } = &cluster.credentials;
-    let endpoint = format!("http://127.0.0.1:{extra_gateway_port}");
-    let extra_gateway_client =
-        S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
+    let extra_gateway_endpoint = format!("http://127.0.0.1:{extra_gateway_port}");
+    let extra_gateway_client = S3::new(
+        &extra_gateway_endpoint,
+        "us-east-1",
+        "shop",
+        access_key,
+        secret_key,
+    )
+    .expect("a client");
     assert!(
         read_encrypted_object(&extra_gateway_client).contains("does not have the master key"),
         "{}",

@@ -13,7 +13,7 @@ use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::index::Usage;
 
 /// Long enough for a slow machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
 /// Runs a `tenfour admin` command against the cluster. Returns whether it succeeded, and its
@@ -41,11 +41,11 @@ fn run_admin_expecting_success(cluster: &TestCluster, arguments: &[&str]) -> Str
 
 fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
     let text = run_admin_expecting_success(cluster, &["usage", "--exact", "--bucket", bucket]);
-    let line = text
+    let bucket_line = text
         .lines()
         .find(|line| line.trim_start().starts_with(bucket))
         .expect("the output should have a line for the bucket");
-    let numeric_columns: Vec<u64> = line
+    let numeric_columns: Vec<u64> = bucket_line
         .split_whitespace()
         .filter_map(|word| word.parse().ok())
         .collect();
@@ -72,7 +72,7 @@ async fn try_put(client: &S3, key: &str, object_bytes: u64) -> bool {
                 );
                 return false;
             }
-            Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -122,7 +122,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         let object_bytes = 100_000;
         let max_object_count = 4 * MIB / object_bytes;
         let keys: Vec<String> = (0..2 * max_object_count)
-            .map(|number| format!("object-{number:03}"))
+            .map(|object_number| format!("object-{object_number:03}"))
             .collect();
         let put_futures = keys
             .iter()
@@ -247,14 +247,14 @@ fn first_release_fixture_usage() -> Usage {
         3,
         10 * MIB + 777,
     ];
-    let small_object_sizes = (0..150).map(|number| 97 * number % 5000);
+    let small_object_sizes = (0..150).map(|object_number| 97 * object_number % 5000);
     let object_usage = listed_object_sizes
         .into_iter()
         .chain(small_object_sizes)
         .fold(Usage::default(), |sum, size| {
-            sum.saturating_add(Usage::object(size))
+            sum.saturating_add(Usage::of_object(size))
         });
-    object_usage.saturating_add(Usage::parts(6 * MIB))
+    object_usage.saturating_add(Usage::of_parts(6 * MIB))
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn usage_includes_objects_written_by_first_release() {
     let started_at = Instant::now();
     while !run_admin(&cluster, &["level", "--raise"]).0 {
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "{}",
             run_admin(&cluster, &["level"]).1
         );
@@ -330,8 +330,8 @@ fn user_commands_accept_any_access_key_of_user_and_reject_unprintable_names() {
     };
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    for name in ["ann\x1b[31m", "ann\nbob", " "] {
-        let (succeeded, error_text) = run_admin(&cluster, &["user", "add", name]);
+    for invalid_user_name in ["ann\x1b[31m", "ann\nbob", " "] {
+        let (succeeded, error_text) = run_admin(&cluster, &["user", "add", invalid_user_name]);
         assert!(!succeeded && !error_text.contains('\x1b'), "{error_text}");
     }
     let run_iam = |arguments: &[&str]| {

@@ -24,10 +24,10 @@ fn run_expecting_success(command: &mut Command) -> String {
     text
 }
 
-fn released_file_path(name: &str) -> String {
+fn released_file_path(relative_path: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/released")
-        .join(name)
+        .join(relative_path)
         .display()
         .to_string()
 }
@@ -127,35 +127,35 @@ fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
     let resolved_text = std::fs::read_to_string(released_file_path("be64bb09/resolved.toml"))
         .expect("failed to read the expected options");
     let resolved_options: toml::Table = resolved_text.parse().expect("TOML");
-    let processes = resolved_options["process"]
+    let process_entries = resolved_options["process"]
         .as_array()
         .expect("a list of processes");
-    assert!(!processes.is_empty());
-    for process in processes {
+    assert!(!process_entries.is_empty());
+    for process_entry in process_entries {
         let [config_name, host, role] =
-            ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
-        let config_name = released_file_path(&format!("be64bb09/{config_name}"));
+            ["file", "host", "role"].map(|key| process_entry[key].as_str().expect("a string"));
+        let config_path = released_file_path(&format!("be64bb09/{config_name}"));
         run_expecting_success(Command::new(tenfour_binary()).args([
             "config",
             "check",
-            &config_name,
+            &config_path,
         ]));
         let actual_text = run_expecting_success(Command::new(tenfour_binary()).args([
             "config",
             "show",
             role,
             "--config",
-            &config_name,
+            &config_path,
             "--host",
             host,
         ]));
-        let expected_text = process["options"].as_str().expect("a string");
-        let [expected_text, actual_text] = [expected_text, &actual_text]
+        let expected_text = process_entry["options"].as_str().expect("a string");
+        let [expected_options, actual_options] = [expected_text, &actual_text]
             .map(|text| toml::Value::Table(text.parse().expect("TOML")));
         assert_options_unchanged(
-            &format!("{config_name}: {host}: {role}"),
-            &expected_text,
-            Some(&actual_text),
+            &format!("{config_path}: {host}: {role}"),
+            &expected_options,
+            Some(&actual_options),
         );
     }
 }

@@ -4,7 +4,7 @@
 use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
 use std::process::Command;
 
-fn run_scenario(name: &str) {
+fn run_scenario(scenario_name: &str) {
     let Some(python) = find_python_tool("python") else {
         return;
     };
@@ -13,11 +13,12 @@ fn run_scenario(name: &str) {
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/remote.py"))
         .arg(tenfour_binary())
         .arg(temp_dir.path())
-        .arg(name)
+        .arg(scenario_name)
         .output()
         .expect("failed to run Python");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{text}");
+    let output_text =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{output_text}");
 }
 
 #[test]

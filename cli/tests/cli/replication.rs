@@ -2,10 +2,10 @@
 //! clusters.
 
 use crate::common::{TestDirectory, find_python_tool, tenfour_binary};
-use crate::minio::Minio;
+use crate::minio::MinioServer;
 use std::process::Command;
 
-fn run_scenario(arguments: &[&str]) {
+fn run_scenario(scenario_args: &[&str]) {
     let Some(python) = find_python_tool("python") else {
         return;
     };
@@ -14,11 +14,12 @@ fn run_scenario(arguments: &[&str]) {
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/replication.py"))
         .arg(tenfour_binary())
         .arg(temp_dir.path())
-        .args(arguments)
+        .args(scenario_args)
         .output()
         .expect("failed to run Python");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{text}");
+    let output_text =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{output_text}");
 }
 
 #[test]
@@ -28,12 +29,12 @@ fn replication_between_two_clusters_survives_faults_and_a_failover() {
 
 #[test]
 fn replication_into_minio_creates_no_duplicates() {
-    if let Some(minio) = Minio::start() {
+    if let Some(minio) = MinioServer::start() {
         run_scenario(&[
             "minio",
             &minio.endpoint,
-            Minio::ACCESS_KEY,
-            Minio::SECRET_KEY,
+            MinioServer::ACCESS_KEY,
+            MinioServer::SECRET_KEY,
         ]);
     }
 }

@@ -78,9 +78,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     block_on(async {
         let client = cluster.client(0, "kept");
         client.create_bucket().await.expect("a bucket");
-        for number in 0..12 {
+        for object_number in 0..12 {
             client
-                .put(&format!("old/{number}"), object_body(number))
+                .put(&format!("old/{object_number}"), object_body(object_number))
                 .await
                 .expect("failed to store the object");
         }
@@ -205,13 +205,12 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     if geteuid().is_root() {
         let cluster_file = data_dir.join("cluster.toml");
         chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
-        let restore_without_replace_output =
-            run_admin(&data_dir, &["restore-metadata", "--replace"]);
+        let restore_as_root_output = run_admin(&data_dir, &["restore-metadata", "--replace"]);
         assert!(
-            !restore_without_replace_output.status.success()
-                && output_text(&restore_without_replace_output).contains("owned by user 65534"),
+            !restore_as_root_output.status.success()
+                && output_text(&restore_as_root_output).contains("owned by user 65534"),
             "{}",
-            output_text(&restore_without_replace_output)
+            output_text(&restore_as_root_output)
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
@@ -252,15 +251,15 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&restore_output)
     );
-    let restore_report = fs::read_to_string(data_dir.join("restored-metadata.txt"))
+    let mismatch_report = fs::read_to_string(data_dir.join("restored-metadata.txt"))
         .expect("failed to read the list of mismatched stripes");
     assert_eq!(
-        restore_report
+        mismatch_report
             .lines()
             .filter(|line| line.starts_with("newer "))
             .count(),
         1,
-        "{restore_report}"
+        "{mismatch_report}"
     );
     for node_name in ["node-03", "node-14"] {
         fs::rename(
@@ -282,14 +281,14 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
         let client = cluster.client(0, "kept");
-        for number in 0..12 {
+        for object_number in 0..12 {
             assert_eq!(
                 client
-                    .get_bytes(&format!("old/{number}"), None)
+                    .get_bytes(&format!("old/{object_number}"), None)
                     .await
                     .expect("the object should exist"),
-                object_body(number),
-                "old/{number}"
+                object_body(object_number),
+                "old/{object_number}"
             );
         }
         assert!(
@@ -384,16 +383,16 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         )
         .expect("failed to rename the saved copy");
     }
-    let restore_output = run_admin(&data_dir, &["restore-metadata"]);
+    let second_restore_output = run_admin(&data_dir, &["restore-metadata"]);
     assert!(
-        restore_output.status.success(),
+        second_restore_output.status.success(),
         "{}",
-        output_text(&restore_output)
+        output_text(&second_restore_output)
     );
     assert!(
-        output_text(&restore_output).contains("restored the metadata from backup"),
+        output_text(&second_restore_output).contains("restored the metadata from backup"),
         "{}",
-        output_text(&restore_output)
+        output_text(&second_restore_output)
     );
 }
 
@@ -413,9 +412,10 @@ fn bootstrap_requires_empty_nodes() {
             sleep(Duration::from_millis(100));
         }
     };
-    let marker_paths =
+    let bootstrap_marker_paths =
         ["config.toml.founded", "data.founded"].map(|name| data_dir.join("meta-1").join(name));
-    let replica_has_bootstrap_markers = || marker_paths.iter().all(|marker| marker.exists());
+    let replica_has_bootstrap_markers =
+        || bootstrap_marker_paths.iter().all(|marker| marker.exists());
     let node_has_metadata_marker = || data_dir.join("node-01/target/metadata").exists();
     wait_until(
         "the replica and a node have written their bootstrap markers",
@@ -433,7 +433,7 @@ fn bootstrap_requires_empty_nodes() {
     let replica_pids = cluster.pids_by_role("meta");
     send_signal(&replica_pids, "-STOP");
     remove_metadata();
-    marker_paths
+    bootstrap_marker_paths
         .iter()
         .for_each(|marker| fs::remove_file(marker).expect("failed to remove the marker file"));
     let config_path = data_dir.join("meta-1/config.toml");
@@ -568,9 +568,9 @@ impl ThreeHostCluster {
 
     fn start_on_all_hosts(&self, role: &str) -> Vec<ChildGuard> {
         let processes = (1..=3)
-            .map(|host| self.start_process(role, host, "1.0"))
+            .map(|host_id| self.start_process(role, host_id, "1.0"))
             .collect();
-        (1..=3).for_each(|host| self.wait_for_log_text(role, host, "tenfour: ready"));
+        (1..=3).for_each(|host_id| self.wait_for_log_text(role, host_id, "tenfour: ready"));
         processes
     }
 
@@ -589,8 +589,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     let hosts = ThreeHostCluster::new();
     let mut replicas = hosts.start_on_all_hosts("meta");
     let mut nodes = hosts.start_on_all_hosts("node");
-    let (are_groups_created, text) = hosts.try_run_admin(&["lay-groups"]);
-    assert!(are_groups_created, "{text}");
+    let (are_placement_groups_created, admin_output) = hosts.try_run_admin(&["lay-groups"]);
+    assert!(are_placement_groups_created, "{admin_output}");
     let _gateway = hosts.start_process("gateway", 3, "1.0");
     hosts.wait_for_log_text("gateway", 3, "tenfour: ready");
     let client = S3::new(
@@ -615,8 +615,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         retry_until_success(async || client.create_bucket().await).await;
         put_object("old", 3).await;
     });
-    let (is_backed_up, text) = hosts.try_run_admin(&["backup-metadata"]);
-    assert!(is_backed_up, "{text}");
+    let (is_backed_up, admin_output) = hosts.try_run_admin(&["backup-metadata"]);
+    assert!(is_backed_up, "{admin_output}");
     // Lose two of the three replicas, and store an object between the two losses. The surviving
     // replica must have that object.
     drop(replicas.remove(0));
@@ -629,21 +629,27 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         "--from-replica",
         surviving_replica_dir.as_str(),
     ];
-    let (succeeded, text) = hosts.try_run_admin(&restore_args);
+    let (succeeded, admin_output) = hosts.try_run_admin(&restore_args);
     assert!(
-        !succeeded && text.contains("is running; stop it first"),
-        "{text}"
+        !succeeded && admin_output.contains("is running; stop it first"),
+        "{admin_output}"
     );
     drop(replicas.pop());
-    let (succeeded, text) = hosts.try_run_admin(&restore_args);
-    assert!(!succeeded && text.contains("a majority"), "{text}");
-    replicas.clear();
-    let (succeeded, text) = hosts.try_run_admin(&restore_args);
-    assert!(!succeeded && text.contains("add --yes"), "{text}");
-    let (succeeded, text) = hosts.try_run_admin(&[&restore_args[..], &["--yes"]].concat());
+    let (succeeded, admin_output) = hosts.try_run_admin(&restore_args);
     assert!(
-        succeeded && text.contains("0 of them cannot be read"),
-        "{text}"
+        !succeeded && admin_output.contains("a majority"),
+        "{admin_output}"
+    );
+    replicas.clear();
+    let (succeeded, admin_output) = hosts.try_run_admin(&restore_args);
+    assert!(
+        !succeeded && admin_output.contains("add --yes"),
+        "{admin_output}"
+    );
+    let (succeeded, admin_output) = hosts.try_run_admin(&[&restore_args[..], &["--yes"]].concat());
+    assert!(
+        succeeded && admin_output.contains("0 of them cannot be read"),
+        "{admin_output}"
     );
     replicas.push(hosts.start_process("meta", 3, "1.0"));
     block_on(async {
@@ -656,26 +662,27 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     // serves only its shards of the metadata backups. The restore needs the shards of nodes 2 and
     // 3, because node 1 alone holds too few.
     replicas.clear();
-    for host in 1..=3 {
-        fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}")))
+    for host_id in 1..=3 {
+        fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host_id}")))
             .expect("failed to remove the replica's directory");
     }
     nodes.truncate(1);
-    nodes.extend([2, 3].map(|host| hosts.start_process("node", host, "0.3")));
-    (2..=3).for_each(|host| hosts.wait_for_log_text("node", host, "only the metadata backups"));
-    let (succeeded, text) =
+    nodes.extend([2, 3].map(|host_id| hosts.start_process("node", host_id, "0.3")));
+    (2..=3)
+        .for_each(|host_id| hosts.wait_for_log_text("node", host_id, "only the metadata backups"));
+    let (succeeded, admin_output) =
         hosts.try_run_admin(&["restore-metadata", "--host", "host-1", "--list"]);
     assert!(
-        succeeded && text.contains("whole") && !text.contains("skipped:"),
-        "{text}"
+        succeeded && admin_output.contains("whole") && !admin_output.contains("skipped:"),
+        "{admin_output}"
     );
-    let (succeeded, text) = hosts.try_run_admin(&["restore-metadata", "--host", "host-1"]);
+    let (succeeded, admin_output) = hosts.try_run_admin(&["restore-metadata", "--host", "host-1"]);
     assert!(
-        succeeded && text.contains("restored the metadata from backup 1,"),
-        "{text}"
+        succeeded && admin_output.contains("restored the metadata from backup 1,"),
+        "{admin_output}"
     );
     replicas.push(hosts.start_process("meta", 1, "1.0"));
-    (2..=3).for_each(|host| hosts.wait_for_log_text("node", host, "tenfour: ready"));
+    (2..=3).for_each(|host_id| hosts.wait_for_log_text("node", host_id, "tenfour: ready"));
     block_on(async {
         assert_readable("old", 3).await;
         assert!(

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, MetaFile};
 
-const TIMEOUT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the client load keeps retrying a failed request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,7 +39,7 @@ fn fetch_status_json(cluster: &TestCluster) -> serde_json::Value {
         // The status may be unavailable briefly while there is no leader.
         match run_tenfour(cluster, &["status", "--json"]) {
             (true, text) => return serde_json::from_str(&text).expect("JSON"),
-            (false, error_text) => assert!(started_at.elapsed() < TIMEOUT, "{error_text}"),
+            (false, error_text) => assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error_text}"),
         }
     }
 }
@@ -125,12 +125,15 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
             }
         }
         let expected_keys: Vec<String> = (0..object_count)
-            .map(|number| format!("object-{number:05}"))
+            .map(|object_number| format!("object-{object_number:05}"))
             .collect();
         assert_eq!(listed_keys, expected_keys);
-        for number in 0..object_count {
+        for object_number in 0..object_count {
             client
-                .get_compare(&expected_keys[number as usize], &object_pattern(number))
+                .get_compare(
+                    &expected_keys[object_number as usize],
+                    &object_pattern(object_number),
+                )
                 .await
                 .expect("the object should be intact");
         }
@@ -141,8 +144,9 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
 /// metadata groups that are moved to it.
 fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> ChildGuard {
     let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
-    let mut replica_config: MetaFile = config::read(&cluster.data_dir.join("meta-2/config.toml"))
-        .expect("failed to read the replica's configuration file");
+    let mut replica_config: MetaFile =
+        config::read_toml_file(&cluster.data_dir.join("meta-2/config.toml"))
+            .expect("failed to read the replica's configuration file");
     (replica_config.id, replica_config.listen, replica_config.dir) =
         (9, listen_address.into(), test_dir.path().join("meta-9"));
     replica_config
@@ -151,7 +155,7 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Chi
     // The directory is empty because the replica is new, not because its data was lost.
     replica_config.replace_lost = false;
     let config_path = test_dir.path().join("meta-9.toml");
-    config::write_private(&config_path, &replica_config)
+    config::write_private_toml(&config_path, &replica_config)
         .expect("failed to write the new replica's configuration file");
     let log_file = File::create(test_dir.path().join("meta-9.log"))
         .expect("failed to create the replica's log");
@@ -178,15 +182,15 @@ fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> Chi
             &listen_address.to_string(),
         ],
     ) {
-        assert!(started_at.elapsed() < TIMEOUT, "{error_text}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error_text}");
     }
     replica
 }
 
 async fn set_versioning(client: &S3, status: &str) {
-    let document =
+    let versioning_config =
         format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
-    let request = client.ask("PUT", None, &[("versioning", "")], &[], document);
+    let request = client.ask("PUT", None, &[("versioning", "")], &[], versioning_config);
     request.await.expect("failed to set the versioning state");
 }
 
@@ -215,7 +219,7 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
             client.create_bucket().await.expect("a bucket");
             set_versioning(client, "Enabled").await;
         }
-        let document = "<ReplicationConfiguration><Role>self</Role><Rule><Status>Enabled</Status>\
+        let replication_config = "<ReplicationConfiguration><Role>self</Role><Rule><Status>Enabled</Status>\
             <Prefix></Prefix><Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination></Rule>\
             </ReplicationConfiguration>";
         let request = source_client.ask(
@@ -223,7 +227,7 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
             None,
             &[("replication", "")],
             &[],
-            document.to_owned(),
+            replication_config.to_owned(),
         );
         request.await.expect("failed to configure replication");
         set_versioning(&destination_client, "Suspended").await;
@@ -247,11 +251,12 @@ fn drain_replication_queue(cluster: &TestCluster, queued_versions: &[(String, St
         let started_at = Instant::now();
         loop {
             let (_, output) = run_tenfour(cluster, &["admin", "replication", "status", "--json"]);
-            let report: serde_json::Value = serde_json::from_str(&output).unwrap_or_default();
-            if report["buckets"][0]["pending_versions"] == count {
+            let replication_status: serde_json::Value =
+                serde_json::from_str(&output).unwrap_or_default();
+            if replication_status["buckets"][0]["pending_versions"] == count {
                 return;
             }
-            assert!(started_at.elapsed() < TIMEOUT, "{output}");
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "{output}");
             std::thread::sleep(Duration::from_millis(300));
         }
     };
@@ -301,16 +306,16 @@ fn metadata_group_move_survives_leader_kills() {
         std::thread::sleep(Duration::from_secs(2));
         // Move metadata group 1 from replica 1 to replica 9, and back again.
         for (source_replica, destination_replica) in [("1", "9"), ("9", "1")] {
-            let (has_started, text) =
+            let (has_started, move_output) =
                 run_move_group(&["1", "--from", source_replica, "--to", destination_replica]);
-            assert!(has_started, "{text}");
+            assert!(has_started, "{move_output}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
                 let current_move = fetch_status_json(&cluster)["metadata_move"].clone();
                 if current_move.is_null() {
                     break;
                 }
-                assert!(started_at.elapsed() < TIMEOUT, "{current_move:#}");
+                assert!(started_at.elapsed() < WAIT_TIMEOUT, "{current_move:#}");
                 kill_count += u64::from(kill_count < 3 && kill_leader(&cluster, 1));
                 std::thread::sleep(Duration::from_millis(300));
             }
@@ -371,11 +376,11 @@ fn metadata_group_split_survives_leader_kills() {
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         for (group_id, max_kills) in [(1, 3), (2, 0)] {
-            let (has_started, text) = run_tenfour(
+            let (has_started, split_output) = run_tenfour(
                 &cluster,
                 &["admin", "split-group", &group_id.to_string(), "--yes"],
             );
-            assert!(has_started, "{text}");
+            assert!(has_started, "{split_output}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
                 let current_split =
@@ -383,7 +388,7 @@ fn metadata_group_split_survives_leader_kills() {
                 if current_split.is_null() {
                     break;
                 }
-                assert!(started_at.elapsed() < TIMEOUT, "{current_split:#}");
+                assert!(started_at.elapsed() < WAIT_TIMEOUT, "{current_split:#}");
                 kill_count += u64::from(kill_count < max_kills && kill_leader(&cluster, group_id));
                 std::thread::sleep(Duration::from_millis(300));
             }

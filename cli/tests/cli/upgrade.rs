@@ -112,8 +112,8 @@ async fn restart_with_level(
     process_names: &[String],
     pinned_level: Option<Level>,
 ) {
-    for name in process_names {
-        let config_path = cluster.data_dir.join(name).join("config.toml");
+    for process_name in process_names {
+        let config_path = cluster.data_dir.join(process_name).join("config.toml");
         let old_config_text = std::fs::read_to_string(&config_path)
             .expect("failed to read the process's configuration");
         let lines_without_level: Vec<&str> = old_config_text
@@ -122,14 +122,14 @@ async fn restart_with_level(
             .collect();
         let cluster_header_with_level =
             pinned_level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
-        let old_config_text = if cluster_header_with_level.is_empty() {
+        let new_config_text = if cluster_header_with_level.is_empty() {
             lines_without_level.join("\n")
         } else {
             lines_without_level
                 .join("\n")
                 .replace("[cluster]", &cluster_header_with_level)
         };
-        std::fs::write(&config_path, old_config_text)
+        std::fs::write(&config_path, new_config_text)
             .expect("failed to write the process's configuration");
     }
     restart_with_same_config(cluster, metadata, process_names).await;
@@ -144,22 +144,22 @@ async fn restart_with_same_config(
 ) {
     let old_pids: Vec<u32> = process_names
         .iter()
-        .flat_map(|name| cluster.pids_by_name(name))
+        .flat_map(|process_name| cluster.pids_by_name(process_name))
         .collect();
     assert_eq!(old_pids.len(), process_names.len(), "{process_names:?}");
     send_signal(&old_pids, "-TERM");
     let started_at = Instant::now();
-    for name in process_names {
+    for process_name in process_names {
         while cluster
-            .pids_by_name(name)
+            .pids_by_name(process_name)
             .first()
             .is_none_or(|pid| old_pids.contains(pid))
-            || !is_serving(metadata, name, started_at).await
+            || !is_serving(metadata, process_name, started_at).await
         {
             assert!(
                 started_at.elapsed() < RESTART_TIMEOUT,
-                "{name} did not restart: {}",
-                cluster.read_log(name)
+                "{process_name} did not restart: {}",
+                cluster.read_log(process_name)
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -173,10 +173,10 @@ async fn restart_with_same_config(
 /// - A gateway always counts as serving, because clients fail over to the other gateway.
 async fn is_serving(metadata: &Metadata, process_name: &str, restarted_at: Instant) -> bool {
     match process_name.split_once('-') {
-        Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
+        Some(("node", node_id_text)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
                 let node_id = NodeId(
-                    number
+                    node_id_text
                         .parse()
                         .expect("a node's name should end with its id"),
                 );
@@ -235,23 +235,23 @@ async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
 /// stripes. It does not exist at feature level 1, so it is built in the background after the
 /// upgrade.
 async fn wait_for_stripe_index(metadata: &Metadata) {
-    let placement_groups: Vec<PlacementGroupId> = (0..)
+    let placement_group_ids: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
         .zip(&metadata.map().groups)
         .map(|(group, _)| group)
         .collect();
     let (started_at, page_limit) = (Instant::now(), 4096);
-    for meta_group in metadata.index_groups() {
+    for metadata_group_id in metadata.index_groups() {
         let run_query = async |query| {
             metadata
-                .query(meta_group, query)
+                .query(metadata_group_id, query)
                 .await
                 .expect("the metadata service should respond")
                 .response
         };
         loop {
             let ids_query = IndexQuery::StripeIds {
-                groups: placement_groups.clone(),
+                placement_groups: placement_group_ids.clone(),
                 after: None,
                 up_to: None,
                 limit: page_limit,
@@ -279,7 +279,7 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
             }
             assert!(
                 started_at.elapsed() < RESTART_TIMEOUT,
-                "timed out waiting for the stripe index of {meta_group} to list all stripes"
+                "timed out waiting for the stripe index of {metadata_group_id} to list all stripes"
             );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -333,9 +333,12 @@ fn feature_level_is_raised_from_1_directly_to_newest() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        for number in 1..=5 {
+        for object_number in 1..=5 {
             client
-                .put(&format!("object-{number}"), Pattern::new(number, 100_000))
+                .put(
+                    &format!("object-{object_number}"),
+                    Pattern::new(object_number, 100_000),
+                )
                 .await
                 .expect("failed to store the object");
         }
@@ -345,8 +348,8 @@ fn feature_level_is_raised_from_1_directly_to_newest() {
         )
         .await
         .expect("failed to connect to the metadata service");
-        for name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
-            restart_with_level(&cluster, &metadata, &[name.to_owned()], None).await;
+        for process_name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
+            restart_with_level(&cluster, &metadata, &[process_name.to_owned()], None).await;
         }
         raise_level(&cluster, &metadata).await;
         wait_for_stripe_index(&metadata).await;
@@ -401,14 +404,14 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
         for replica_number in 1..=3 {
             restart_at_level(vec![format!("meta-{replica_number}")], None).await;
         }
-        for names in [
+        for process_names in [
             node_names(1..=1),
             node_names(4..=6),
             node_names(7..=9),
             node_names(10..=12),
             node_names(13..=14),
         ] {
-            restart_at_level(names, None).await;
+            restart_at_level(process_names, None).await;
         }
         for gateway_number in 1..=2 {
             restart_at_level(vec![format!("gateway-{gateway_number}")], None).await;
@@ -477,10 +480,10 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             .get_compare("before", &Pattern::new(7, 100))
             .await
             .expect("the new version should be readable after the split");
-        for number in 1..=object_count {
-            let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
+        for object_number in 1..=object_count {
+            let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
             client
-                .get_compare(&format!("object-{number}"), &body)
+                .get_compare(&format!("object-{object_number}"), &body)
                 .await
                 .expect("an object written during the upgrade should be intact");
         }
@@ -532,12 +535,12 @@ async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: 
         result.expect("failed to store an item");
     }
 
-    let put_items = ["small", "missing", "large"].map(GetItem::new);
+    let get_items = ["small", "missing", "large"].map(GetItem::new);
     let buffer = client.adopt_bytes(vec![0; 600_010].into());
-    let (buffer, result) = client.get_many(bucket, &put_items, buffer).await;
+    let (buffer, result) = client.get_many(bucket, &get_items, buffer).await;
     let buffer = buffer.expect("the buffer should be returned");
     let batch = result.expect("failed to read the batch");
-    let put_results: Vec<_> = batch
+    let get_results: Vec<_> = batch
         .items
         .iter()
         .map(|result| match result {
@@ -550,7 +553,7 @@ async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: 
         Err(Some("NoSuchKey")),
         Ok(vec![b'l'; 600_000]),
     ];
-    assert!(put_results == expected_results, "{:?}", batch.items);
+    assert!(get_results == expected_results, "{:?}", batch.items);
 }
 
 /// Upgrades all processes but one to this build, rolls them back to release be64bb09, and then
@@ -587,8 +590,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     let options = ["--nodes", "5", "--rdma", &rdma_address];
     let cluster = TestCluster::try_start(&test_dir, 2, &options, &env_vars)
         .expect("failed to start a cluster with the released binary");
-    let names_for_role = |role: &str, count: u32, digit_count: usize| -> Vec<String> {
-        (1..=count)
+    let names_for_role = |role: &str, process_count: u32, digit_count: usize| -> Vec<String> {
+        (1..=process_count)
             .map(|number| format!("{role}-{number:0digit_count$}"))
             .collect()
     };
@@ -618,22 +621,24 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             cluster.client(0, "upgraded"),
             cluster.client(1, "upgraded"),
         ]);
-        let switch_binary = async |name: &String, use_new_binary: bool| {
-            let marker = marker_dir.join(name);
+        let switch_binary = async |process_name: &String, use_new_binary: bool| {
+            let marker = marker_dir.join(process_name);
             if use_new_binary {
                 std::fs::write(marker, "")
             } else {
                 std::fs::remove_file(marker)
             }
             .expect("failed to create or remove the marker file");
-            restart_with_same_config(&cluster, &metadata, std::slice::from_ref(name)).await;
-            let running_binary =
-                std::fs::read_link(format!("/proc/{}/exe", cluster.pids_by_name(name)[0]))
-                    .expect("failed to read the path of the running binary");
+            restart_with_same_config(&cluster, &metadata, std::slice::from_ref(process_name)).await;
+            let running_binary = std::fs::read_link(format!(
+                "/proc/{}/exe",
+                cluster.pids_by_name(process_name)[0]
+            ))
+            .expect("failed to read the path of the running binary");
             assert_eq!(
                 running_binary.ends_with("be64bb09/tenfour"),
                 !use_new_binary,
-                "{name}"
+                "{process_name}"
             );
         };
         // Each phase of the test creates a tagged bucket that is named after the phase. The tags
@@ -654,8 +659,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             .await;
         };
         let assert_tagged = async |phases: &[&str]| {
-            for (gateway_index, phase) in
-                (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
+            for (gateway_index, phase) in (0..2)
+                .flat_map(|gateway_index| phases.iter().map(move |phase| (gateway_index, phase)))
             {
                 let client = cluster.client(gateway_index, phase);
                 let response = retry_until_success(async || {
@@ -674,8 +679,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         assert_fallback_on_old_gateway(&cluster).await;
         create_tagged_bucket("before").await;
         assert_batches_work(&cluster, &rdma_address, "before").await;
-        for name in all_processes_but_last {
-            switch_binary(name, true).await;
+        for process_name in all_processes_but_last {
+            switch_binary(process_name, true).await;
         }
         create_tagged_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
@@ -686,24 +691,24 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             "{error_text}"
         );
 
-        for name in all_processes_but_last.iter().rev() {
-            switch_binary(name, false).await;
+        for process_name in all_processes_but_last.iter().rev() {
+            switch_binary(process_name, false).await;
         }
         create_tagged_bucket("back").await;
         assert_tagged(&["before", "mixed", "back"]).await;
 
-        for name in &process_names {
-            switch_binary(name, true).await;
+        for process_name in &process_names {
+            switch_binary(process_name, true).await;
         }
         raise_level(&cluster, &metadata).await;
         create_tagged_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
         let (object_count, _) = load.finish().await;
         assert!(object_count > 10);
-        for number in 1..=object_count {
-            let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
+        for object_number in 1..=object_count {
+            let body = Pattern::new(object_number, 1 + object_number * 7_001 % 400_000);
             client
-                .get_compare(&format!("object-{number}"), &body)
+                .get_compare(&format!("object-{object_number}"), &body)
                 .await
                 .expect("an acknowledged object should be intact");
         }
@@ -799,14 +804,14 @@ fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let (started_at, mut saw_wide_stripes) = (Instant::now(), false);
     loop {
         let status = fetch_status(&cluster);
-        let is_ok = status["health"]["state"] == "ok";
+        let is_healthy = status["health"]["state"] == "ok";
         if status["stripe_shape"]["wider_stripes"] != 0 {
             saw_wide_stripes = true;
             assert!(
-                !is_ok && status["nodes_that_may_be_lost"] != 1,
+                !is_healthy && status["nodes_that_may_be_lost"] != 1,
                 "{status:#}"
             );
-        } else if is_ok && status["nodes_that_may_be_lost"] == 1 {
+        } else if is_healthy && status["nodes_that_may_be_lost"] == 1 {
             break;
         }
         assert!(started_at.elapsed() < 2 * RESTART_TIMEOUT, "{status:#}");

@@ -55,7 +55,7 @@ fn device_memory_error() -> CallError {
 }
 
 fn batch_view_from_get_results(batch: GotMany) -> ViewPtr<BatchView> {
-    let to_view = |result: Result<GotItem, Error>| match result {
+    let to_result_view = |result: Result<GotItem, Error>| match result {
         Ok(item) => {
             let object = object_view(&item.object, item.range, &batch.served.carrier);
             ResultView::success(object, item.offset)
@@ -68,7 +68,7 @@ fn batch_view_from_get_results(batch: GotMany) -> ViewPtr<BatchView> {
             ResultView::failure(&error)
         }
     };
-    batch_view(batch.items.into_iter().map(to_view).collect())
+    batch_view(batch.items.into_iter().map(to_result_view).collect())
 }
 
 fn result_view_from_put_result((result, item): (Result<Stored, Error>, &PutItem)) -> ResultView {
@@ -97,8 +97,8 @@ extern "C" fn tenfour_get_many(
         let bucket = bucket.to_required_string("bucket")?;
         let batch_out = batch.require_non_null("batch")?;
         let mut sdk_items = Vec::new();
-        for (index, item) in copy_items(items, count)?.into_iter().enumerate() {
-            let add_item_index = |error| with_item_index(index, error);
+        for (item_index, item) in copy_items(items, count)?.into_iter().enumerate() {
+            let add_item_index = |error| with_item_index(item_index, error);
             let key = item.key.to_required_string("key").map_err(add_item_index)?;
             let range = parse_range(item.start, item.length, item.last).map_err(add_item_index)?;
             sdk_items.push(GetItem::new(key).with_range(range));
@@ -110,11 +110,11 @@ extern "C" fn tenfour_get_many(
         };
         let sdk_client = client.sdk.clone();
         let future = async move {
-            let results = sdk_client
+            let get_results = sdk_client
                 .get_many(&bucket, &sdk_items, destination)
                 .await
                 .1?;
-            batch_out.set(|| batch_view_from_get_results(results));
+            batch_out.set(|| batch_view_from_get_results(get_results));
             Ok(())
         };
         Ok(PreparedCall {
@@ -138,8 +138,8 @@ extern "C" fn tenfour_put_many(
         let bucket = bucket.to_required_string("bucket")?;
         let batch_out = batch.require_non_null("batch")?;
         let (mut sdk_items, mut borrowed_memory) = (Vec::new(), Vec::new());
-        for (index, item) in copy_items(items, count)?.into_iter().enumerate() {
-            let add_item_index = |error| with_item_index(index, error);
+        for (item_index, item) in copy_items(items, count)?.into_iter().enumerate() {
+            let add_item_index = |error| with_item_index(item_index, error);
             let key = item.key.to_required_string("key").map_err(add_item_index)?;
             let options = item.options.read().map_err(add_item_index)?;
             let options = options.to_sdk_options().map_err(add_item_index)?;
@@ -154,8 +154,8 @@ extern "C" fn tenfour_put_many(
         }
         let sdk_client = client.sdk.clone();
         let future = async move {
-            let results = sdk_client.put_many(&bucket, &sdk_items).await?;
-            let result_views = results
+            let put_results = sdk_client.put_many(&bucket, &sdk_items).await?;
+            let result_views = put_results
                 .into_iter()
                 .zip(&sdk_items)
                 .map(result_view_from_put_result);

@@ -102,8 +102,9 @@ pub fn run_call<C: Future<Output = CallResult> + Send + 'static>(
             ));
         };
         runtime_handle.spawn(async move {
-            let outcome = run_to_completion(&client, call_handle.as_deref(), prepared_call).await;
-            notifier.notify(client, outcome).await;
+            let call_result =
+                run_to_completion(&client, call_handle.as_deref(), prepared_call).await;
+            notifier.notify(client, call_result).await;
             drop(call_guard);
         });
         Ok(())
@@ -127,7 +128,7 @@ async fn run_to_completion<C: Future<Output = CallResult>>(
             None => pending().await,
         }
     };
-    let outcome = if call_handle.is_some_and(|call_handle| *call_handle.cancel_tx.borrow()) {
+    let call_result = if call_handle.is_some_and(|call_handle| *call_handle.cancel_tx.borrow()) {
         drop(call_future);
         Err(CallError::cancelled(false))
     } else {
@@ -144,13 +145,13 @@ async fn run_to_completion<C: Future<Output = CallResult>>(
             () = client.wait_closed() => Err(CallError::cancelled(is_mutating)),
         }
     };
-    for borrowed_memory in borrowed_memory {
-        if outcome.is_ok() {
-            borrowed_memory.release_flag().set();
+    for borrowed_buffer in borrowed_memory {
+        if call_result.is_ok() {
+            borrowed_buffer.release_flag().set();
         }
-        client.memory.wait_for_release(borrowed_memory).await;
+        client.memory.wait_for_release(borrowed_buffer).await;
     }
-    outcome
+    call_result
 }
 
 impl Completion {
@@ -254,11 +255,11 @@ extern "C" fn tenfour_queue_next(
         let completed_call = queue.clone_arc().and_then(|queue| {
             queue.wait_for_next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
         });
-        let Some((user_data, outcome)) = completed_call else {
+        let Some((user_data, call_result)) = completed_call else {
             return false;
         };
         context.set(|| user_data);
-        err.set(|| outcome.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL));
+        err.set(|| call_result.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL));
         true
     })
 }

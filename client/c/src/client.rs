@@ -193,8 +193,8 @@ extern "C" fn tenfour_buffer_new(
         let client = client.required("client")?;
         let _guard = client.register_call()?;
         let buffer_out = buffer.require_non_null("buffer")?;
-        let registered_buffer = client.memory.allocate(size)?;
-        buffer_out.set(|| Handle::new(registered_buffer));
+        let reusable_buffer = client.memory.allocate(size)?;
+        buffer_out.set(|| Handle::new(reusable_buffer));
         Ok(())
     })
 }
@@ -210,10 +210,10 @@ extern "C" fn tenfour_buffer_of(
         let client = client.required("client")?;
         let _guard = client.register_call()?;
         let buffer_out = buffer.require_non_null("buffer")?;
-        let registered_buffer = client
+        let reusable_buffer = client
             .memory
             .register_host_memory(data.to_raw_slice(size)?)?;
-        buffer_out.set(|| Handle::new(registered_buffer));
+        buffer_out.set(|| Handle::new(reusable_buffer));
         Ok(())
     })
 }
@@ -229,10 +229,10 @@ extern "C" fn tenfour_buffer_of_device(
         let client = client.required("client")?;
         let _guard = client.register_call()?;
         let buffer_out = buffer.require_non_null("buffer")?;
-        let registered_buffer = client
+        let reusable_buffer = client
             .memory
             .register_device_memory(data.to_raw_slice(size)?)?;
-        buffer_out.set(|| Handle::new(registered_buffer));
+        buffer_out.set(|| Handle::new(reusable_buffer));
         Ok(())
     })
 }

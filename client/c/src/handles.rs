@@ -50,12 +50,12 @@ fn batch_view_from_open_results(
     client: &Arc<Client>,
     results: impl IntoIterator<Item = Result<ObjectHandle, Error>>,
 ) -> ViewPtr<BatchView> {
-    let to_view = |result: Result<ObjectHandle, Error>| match result {
+    let to_result_view = |result: Result<ObjectHandle, Error>| match result {
         Ok(sdk_handle) => ResultView::success(object_view_from_handle(&sdk_handle), 0)
             .with_handle(wrap_sdk_handle(client, sdk_handle)),
         Err(error) => ResultView::failure(&error.into()),
     };
-    batch_view(results.into_iter().map(to_view).collect())
+    batch_view(results.into_iter().map(to_result_view).collect())
 }
 
 fn parse_batch_open_options(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, CallError> {
@@ -125,8 +125,8 @@ extern "C" fn tenfour_open_many(
         let options = parse_batch_open_options(options)?;
         let (batch_out, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
-            let results = client.sdk.open_many(&bucket, &keys, &options).await;
-            batch_out.set(|| batch_view_from_open_results(&client, results));
+            let open_results = client.sdk.open_many(&bucket, &keys, &options).await;
+            batch_out.set(|| batch_view_from_open_results(&client, open_results));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -240,7 +240,7 @@ async fn read_into_new_vec(
     Ok(data)
 }
 
-fn data_view(owner: Box<dyn AsRef<[u8]> + Send>) -> ViewPtr<DataView> {
+fn new_data_view(owner: Box<dyn AsRef<[u8]> + Send>) -> ViewPtr<DataView> {
     let bytes: &[u8] = (*owner).as_ref();
     let size = bytes.len();
     let data = bytes.first().map_or(std::ptr::null(), |_| bytes.as_ptr());
@@ -259,13 +259,13 @@ extern "C" fn tenfour_handle_view(
         let view_out = view.require_non_null("view")?;
         let length = sdk_handle.size().saturating_sub(offset).min(size as u64);
         let future = async move {
-            let data: Box<dyn AsRef<[u8]> + Send> = match sdk_handle
+            let data_owner: Box<dyn AsRef<[u8]> + Send> = match sdk_handle
                 .try_view(offset..offset + length)
             {
                 Some(mapped_view) => Box::new(mapped_view),
                 None => Box::new(read_into_new_vec(&sdk_handle, offset, length as usize).await?),
             };
-            view_out.set(|| data_view(data));
+            view_out.set(|| new_data_view(data_owner));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))

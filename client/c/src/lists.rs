@@ -20,14 +20,14 @@ extern "C" fn tenfour_list_objects(
             bucket.to_required_string("bucket")?,
             listing.require_non_null("listing")?,
         );
-        let (options, list_versions) = options.read()?.to_sdk_options()?;
-        let sdk = client.sdk.clone();
+        let (options, should_list_versions) = options.read()?.to_sdk_options()?;
+        let sdk_client = client.sdk.clone();
         let future = async move {
-            if list_versions {
-                let page = sdk.list_versions(&bucket, &options).await?;
+            if should_list_versions {
+                let page = sdk_client.list_versions(&bucket, &options).await?;
                 listing_out.set(|| listing_view(&page.entries, page.next.as_deref()));
             } else {
-                let page = sdk.list(&bucket, &options).await?;
+                let page = sdk_client.list(&bucket, &options).await?;
                 listing_out.set(|| listing_view(&page.entries, page.next.as_deref()));
             }
             Ok(())
@@ -44,9 +44,9 @@ extern "C" fn tenfour_list_buckets(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let listing_out = listing.require_non_null("listing")?;
-        let sdk = client.sdk.clone();
+        let sdk_client = client.sdk.clone();
         let future = async move {
-            let buckets = sdk.list_buckets().await?;
+            let buckets = sdk_client.list_buckets().await?;
             listing_out.set(|| listing_view(&buckets, None));
             Ok(())
         };
@@ -61,9 +61,9 @@ extern "C" fn tenfour_create_bucket(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, sdk) = (bucket.to_required_string("bucket")?, client.sdk.clone());
+        let (bucket, sdk_client) = (bucket.to_required_string("bucket")?, client.sdk.clone());
         Ok(PreparedCall::without_memory(
-            async move { Ok(sdk.create_bucket(&bucket).await?) },
+            async move { Ok(sdk_client.create_bucket(&bucket).await?) },
             true,
         ))
     })
@@ -76,9 +76,9 @@ extern "C" fn tenfour_delete_bucket(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (bucket, sdk) = (bucket.to_required_string("bucket")?, client.sdk.clone());
+        let (bucket, sdk_client) = (bucket.to_required_string("bucket")?, client.sdk.clone());
         Ok(PreparedCall::without_memory(
-            async move { Ok(sdk.delete_bucket(&bucket).await?) },
+            async move { Ok(sdk_client.delete_bucket(&bucket).await?) },
             true,
         ))
     })

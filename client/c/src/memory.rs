@@ -121,8 +121,8 @@ enum SdkRegion {
     Device(DeviceRegion),
 }
 
-/// A reusable buffer's entry in `MemoryTracker::registered_regions`.
-struct RegisteredRegion {
+/// A reusable buffer's entry in `MemoryTracker::reusable_buffers`.
+struct ReusableBufferEntry {
     region: SdkRegion,
     release_rx: ReleaseReceiver,
 }
@@ -146,7 +146,7 @@ pub enum WriteSource {
 /// Tracks the memory that one client's calls use.
 pub struct MemoryTracker {
     sdk_client: Client,
-    registered_regions: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
+    reusable_buffers: Mutex<BTreeMap<AddressRange, ReusableBufferEntry>>,
     creator_pid: u32,
 }
 
@@ -155,7 +155,7 @@ pub struct BorrowedMemory {
     release_rx: ReleaseReceiver,
     /// Whether the memory is part of a reusable buffer. Only then does `wait_for_release` honour
     /// `release_flag`. `without_early_release` clears this field, so that the flag is ignored.
-    is_registered: bool,
+    in_reusable_buffer: bool,
     release_flag: ReleaseFlag,
 }
 
@@ -178,7 +178,7 @@ impl BorrowedMemory {
     /// access the memory.
     pub fn without_early_release(self) -> Self {
         Self {
-            is_registered: false,
+            in_reusable_buffer: false,
             ..self
         }
     }
@@ -191,7 +191,7 @@ impl BorrowedMemory {
     /// Returns whether the memory is in a reusable buffer, and so may already be registered with an
     /// RDMA device.
     pub fn is_registered(&self) -> bool {
-        self.is_registered
+        self.in_reusable_buffer
     }
 }
 
@@ -202,16 +202,16 @@ fn address_range(slice: RawSlice) -> AddressRange {
 
 /// Returns the reusable buffer that contains `slice`, and the slice's offset in it.
 fn find_containing_buffer(
-    regions: &BTreeMap<AddressRange, RegisteredRegion>,
+    regions: &BTreeMap<AddressRange, ReusableBufferEntry>,
     slice: RawSlice,
 ) -> Option<(&SdkRegion, usize)> {
     let (start, end) = address_range(slice);
     // Buffers may overlap, so the nearest one that starts before the slice may be too short, while
     // an earlier one contains it. Search backwards until one does.
-    let (buffer_range, registered_region) = regions
+    let (buffer_range, buffer_entry) = regions
         .range(..=(start, usize::MAX))
         .rfind(|(bounds, _)| end <= bounds.1)?;
-    Some((&registered_region.region, start - buffer_range.0))
+    Some((&buffer_entry.region, start - buffer_range.0))
 }
 
 impl MemoryTracker {
@@ -219,7 +219,7 @@ impl MemoryTracker {
     pub fn new(sdk: Client) -> Self {
         Self {
             sdk_client: sdk,
-            registered_regions: Mutex::default(),
+            reusable_buffers: Mutex::default(),
             creator_pid: std::process::id(),
         }
     }
@@ -234,15 +234,15 @@ impl MemoryTracker {
     /// connections. While the child holds them open, gateways cannot notice that the parent has
     /// exited. Call once, in the child.
     pub fn close_inherited_fds(&self) {
-        for descriptor in self.sdk_client.lifelines() {
+        for fd in self.sdk_client.lifelines() {
             // SAFETY: nothing else in this process uses or closes the descriptor, since the child
             // never drops the client.
-            drop(unsafe { OwnedFd::from_raw_fd(descriptor) });
+            drop(unsafe { OwnedFd::from_raw_fd(fd) });
         }
     }
 
-    fn lock_regions(&self) -> MutexGuard<'_, BTreeMap<AddressRange, RegisteredRegion>> {
-        self.registered_regions
+    fn lock_reusable_buffers(&self) -> MutexGuard<'_, BTreeMap<AddressRange, ReusableBufferEntry>> {
+        self.reusable_buffers
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
@@ -271,12 +271,12 @@ impl MemoryTracker {
         slice: RawSlice,
         is_writable: bool,
     ) -> (SdkRegion, Range<usize>, BorrowedMemory) {
-        let regions = self.lock_regions();
-        if let Some((region, offset)) = find_containing_buffer(&regions, slice) {
+        let reusable_buffers = self.lock_reusable_buffers();
+        if let Some((region, offset)) = find_containing_buffer(&reusable_buffers, slice) {
             let (release_tx, release_rx) = watch::channel(());
             let borrowed_memory = BorrowedMemory {
                 release_rx,
-                is_registered: true,
+                in_reusable_buffer: true,
                 release_flag: ReleaseFlag::default(),
             };
             let region = match region {
@@ -285,14 +285,14 @@ impl MemoryTracker {
             };
             return (region, offset..offset + slice.bytes, borrowed_memory);
         }
-        drop(regions);
+        drop(reusable_buffers);
         let (region, release_rx) = self.wrap_host_memory(slice, is_writable, None);
         (
             region,
             0..slice.bytes,
             BorrowedMemory {
                 release_rx,
-                is_registered: false,
+                in_reusable_buffer: false,
                 release_flag: ReleaseFlag::default(),
             },
         )
@@ -305,7 +305,8 @@ impl MemoryTracker {
         slice: RawSlice,
         fill: impl FnOnce(&mut [u8]) -> T,
     ) -> Option<T> {
-        if let Some((SdkRegion::Device(_), _)) = find_containing_buffer(&self.lock_regions(), slice)
+        if let Some((SdkRegion::Device(_), _)) =
+            find_containing_buffer(&self.lock_reusable_buffers(), slice)
         {
             return None;
         }
@@ -350,10 +351,10 @@ impl MemoryTracker {
     pub async fn wait_for_release(&self, borrowed_memory: BorrowedMemory) {
         let BorrowedMemory {
             mut release_rx,
-            is_registered,
+            in_reusable_buffer,
             release_flag,
         } = borrowed_memory;
-        if is_registered && release_flag.0.load(Ordering::Relaxed) {
+        if in_reusable_buffer && release_flag.0.load(Ordering::Relaxed) {
             return;
         }
         if timeout(
@@ -375,7 +376,7 @@ impl MemoryTracker {
             start: pages.start,
             bytes: size,
         };
-        self.add_registered_region(slice, true, self.wrap_host_memory(slice, true, Some(pages)))
+        self.add_reusable_buffer(slice, true, self.wrap_host_memory(slice, true, Some(pages)))
     }
 
     /// Makes the caller's host memory a reusable buffer.
@@ -383,7 +384,7 @@ impl MemoryTracker {
         self: &Arc<Self>,
         slice: RawSlice,
     ) -> Result<RegisteredBuffer, CallError> {
-        self.add_registered_region(slice, false, self.wrap_host_memory(slice, true, None))
+        self.add_reusable_buffer(slice, false, self.wrap_host_memory(slice, true, None))
     }
 
     /// Makes the caller's GPU memory a reusable buffer.
@@ -400,24 +401,24 @@ impl MemoryTracker {
         };
         let region = self.sdk_client.adopt_device(caller_memory);
         let region = region.map_err(|error| CallError::invalid_argument(error.to_string()))?;
-        self.add_registered_region(slice, false, (SdkRegion::Device(region), release_rx))
+        self.add_reusable_buffer(slice, false, (SdkRegion::Device(region), release_rx))
     }
 
-    fn add_registered_region(
+    fn add_reusable_buffer(
         self: &Arc<Self>,
         slice: RawSlice,
         is_library_owned: bool,
         (region, release_rx): (SdkRegion, ReleaseReceiver),
     ) -> Result<RegisteredBuffer, CallError> {
-        let mut regions = self.lock_regions();
-        if regions.contains_key(&address_range(slice)) {
+        let mut reusable_buffers = self.lock_reusable_buffers();
+        if reusable_buffers.contains_key(&address_range(slice)) {
             return Err(CallError::invalid_argument(
                 "this memory is already registered as a buffer of this client".to_owned(),
             ));
         }
-        regions.insert(
+        reusable_buffers.insert(
             address_range(slice),
-            RegisteredRegion { region, release_rx },
+            ReusableBufferEntry { region, release_rx },
         );
         Ok(RegisteredBuffer {
             tracker: self.clone(),
@@ -454,9 +455,9 @@ impl RegisteredBuffer {
     /// Removes the buffer from its client's tracker. If the caller allocated the memory, blocks
     /// until no call uses that memory any more.
     pub fn unregister(&self) {
-        let Some(RegisteredRegion { region, release_rx }) = self
+        let Some(ReusableBufferEntry { region, release_rx }) = self
             .tracker
-            .lock_regions()
+            .lock_reusable_buffers()
             .remove(&address_range(self.slice))
         else {
             return;

@@ -77,22 +77,22 @@ async fn read_to_host(
             .sdk
             .get_object(bucket, key, pool_buffer, options)
             .await;
-        if let (Ok(response), Some(buffer)) = (&result, pool_buffer)
-            && let (Some(destination), Some(bytes)) = (
+        if let (Ok(response), Some(filled_pool_buffer)) = (&result, pool_buffer)
+            && let (Some(destination), Some(received_data)) = (
                 host_buffer.get_mut(..response.bytes),
-                buffer.get(..response.bytes),
+                filled_pool_buffer.get(..response.bytes),
             )
         {
-            destination.copy_from_slice(bytes);
+            destination.copy_from_slice(received_data);
         }
         result
     } else {
-        let (buffer, result) = client
+        let (returned_buffer, result) = client
             .sdk
             .get_object(bucket, key, host_buffer, options)
             .await;
-        if buffer.is_some() {
-            drop(buffer);
+        if returned_buffer.is_some() {
+            drop(returned_buffer);
             release_flag.set();
         }
         result
@@ -106,13 +106,13 @@ extern "C" fn tenfour_client_transport(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
-        let (name_out, sdk) = (name.require_non_null("name")?, client.sdk.clone());
+        let (name_out, sdk_client) = (name.require_non_null("name")?, client.sdk.clone());
         let future = async move {
-            let transport = sdk.transport().await?;
+            let transport = sdk_client.transport().await?;
             let transport_names = [c"verbs", c"shm", c"tcp"];
             let c_transport_name = transport_names
                 .into_iter()
-                .find(|name_out| name_out.to_bytes() == transport.as_bytes());
+                .find(|candidate_name| candidate_name.to_bytes() == transport.as_bytes());
             name_out.set(|| c_transport_name.unwrap_or(c"http").as_ptr());
             Ok(())
         };
@@ -136,7 +136,7 @@ extern "C" fn tenfour_get_object(
         let (object_name, options) = (options.object_name(bucket, key)?, options.to_sdk_options()?);
         let (destination, borrowed_memory) =
             client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
-        let (client, is_registered, release_flag) = (
+        let (client, in_reusable_buffer, release_flag) = (
             Arc::clone(client),
             borrowed_memory.is_registered(),
             borrowed_memory.release_flag(),
@@ -147,7 +147,7 @@ extern "C" fn tenfour_get_object(
                 &object_name,
                 destination,
                 &options,
-                is_registered,
+                in_reusable_buffer,
                 &release_flag,
             )
             .await?;
@@ -180,12 +180,18 @@ extern "C" fn tenfour_put_object(
         );
         let options = options.read()?.to_sdk_options()?;
         let (body, borrowed_memory) = client.memory.borrow_for_write(data.to_raw_slice(size)?)?;
-        let sdk = client.sdk.clone();
+        let sdk_client = client.sdk.clone();
         let future = async move {
             let (put_result, version_id) = match &body {
-                WriteSource::Host(bytes) => sdk.put_version(&bucket, &key, bytes, &options).await?,
+                WriteSource::Host(bytes) => {
+                    sdk_client
+                        .put_version(&bucket, &key, bytes, &options)
+                        .await?
+                }
                 WriteSource::Device(region) => {
-                    sdk.put_from_device(&bucket, &key, region, &options).await?
+                    sdk_client
+                        .put_from_device(&bucket, &key, region, &options)
+                        .await?
                 }
             };
             let etag = put_result.etag.to_string();
@@ -220,9 +226,9 @@ extern "C" fn tenfour_head_object(
         let options = options.read()?;
         let (ObjectName { bucket, key }, options) =
             (options.object_name(bucket, key)?, options.to_sdk_options()?);
-        let sdk = client.sdk.clone();
+        let sdk_client = client.sdk.clone();
         let future = async move {
-            let head_response = sdk.head_object(&bucket, &key, &options).await?;
+            let head_response = sdk_client.head_object(&bucket, &key, &options).await?;
             object.set(|| {
                 object_view(
                     &head_response.object,
@@ -250,9 +256,10 @@ extern "C" fn tenfour_delete_object(
             key.to_required_string("key")?,
         );
         let (version_id, precondition) = options.read()?.to_sdk_options()?;
-        let sdk = client.sdk.clone();
+        let sdk_client = client.sdk.clone();
         let future = async move {
-            sdk.delete_version(&bucket, &key, version_id.as_deref(), &precondition)
+            sdk_client
+                .delete_version(&bucket, &key, version_id.as_deref(), &precondition)
                 .await?;
             Ok(())
         };

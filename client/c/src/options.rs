@@ -157,8 +157,9 @@ impl CClientOptions {
             session_token,
             ..ClientConfig::new(&access_key, &secret_key)
         };
-        let parse_endpoint = |text: &String| {
-            text.parse::<Endpoint>()
+        let parse_endpoint = |endpoint_text: &String| {
+            endpoint_text
+                .parse::<Endpoint>()
                 .map_err(|error| CallError::invalid_argument(error.to_string()))
         };
         config.endpoints = self
@@ -182,20 +183,24 @@ impl CClientOptions {
                 )));
             }
         }
-        let millis_or_default = |milliseconds: u32, default_duration: Duration| match milliseconds {
+        let duration_or_default = |milliseconds: u32, default_duration: Duration| match milliseconds
+        {
             0 => default_duration,
             ms => Duration::from_millis(ms.into()),
         };
         config.connect_deadline =
-            millis_or_default(self.connect_timeout_ms, config.connect_deadline);
-        config.answer_deadline = millis_or_default(self.answer_timeout_ms, config.answer_deadline);
-        config.retry.patience = millis_or_default(self.patience_ms, config.retry.patience);
+            duration_or_default(self.connect_timeout_ms, config.connect_deadline);
+        config.answer_deadline =
+            duration_or_default(self.answer_timeout_ms, config.answer_deadline);
+        config.retry.patience = duration_or_default(self.patience_ms, config.retry.patience);
         config.retry.overwrite = self.overwrite != 0;
         if self.attempts > 0 {
             config.retry.attempts_max = self.attempts;
         }
-        if let Some(text) = self.wire_encryption.to_optional_string("wire_encryption")? {
-            config.encryption = text.parse().map_err(|error| {
+        if let Some(encryption_mode_text) =
+            self.wire_encryption.to_optional_string("wire_encryption")?
+        {
+            config.encryption = encryption_mode_text.parse().map_err(|error| {
                 CallError::invalid_argument(format!("invalid wire_encryption option: {error}"))
             })?;
         }
@@ -216,7 +221,7 @@ fn parse_precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precond
         (None, false) => Ok(Precondition::None),
         (None, true) => Ok(Precondition::Absent),
         (Some("*"), false) => Ok(Precondition::Present),
-        (Some(text), false) => Ok(Precondition::Match(vec![parse_etag_argument(text)?])),
+        (Some(etag_text), false) => Ok(Precondition::Match(vec![parse_etag_argument(etag_text)?])),
         (Some(_), true) => Err(CallError::invalid_argument(
             "if_match and only_if_absent are mutually exclusive".to_owned(),
         )),
@@ -227,7 +232,7 @@ fn parse_etag_condition(text: CStrPtr, option_name: &str) -> Result<Option<Tag>,
     match text.to_optional_string(option_name)?.as_deref() {
         None => Ok(None),
         Some("*") => Ok(Some(Tag::Any)),
-        Some(text) => Ok(Some(Tag::OneOf(vec![parse_etag_argument(text)?]))),
+        Some(etag_text) => Ok(Some(Tag::OneOf(vec![parse_etag_argument(etag_text)?]))),
     }
 }
 
@@ -289,14 +294,14 @@ pub fn parse_range(start: u64, length: u64, last: u64) -> Result<Range, CallErro
         (0, 0, suffix_bytes) => Range::Last(suffix_bytes),
         (start, length, 0) => {
             let end = (length > 0).then(|| start.checked_add(length));
-            let invalid_range = || {
+            let overflow_error = || {
                 CallError::invalid_argument(format!(
                     "invalid range: start {start} plus length {length} overflows"
                 ))
             };
             Range::From(
                 start,
-                end.map(|end| end.ok_or_else(invalid_range)).transpose()?,
+                end.map(|end| end.ok_or_else(overflow_error)).transpose()?,
             )
         }
         _ => {

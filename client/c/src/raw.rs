@@ -109,16 +109,16 @@ impl<T: OptionsStruct> OptionsPtr<T> {
                     "invalid struct_size {struct_size} in the options: set it to the size of the struct"
                 )));
             }
-            let copied_bytes = struct_size.min(size_of::<T>());
+            let known_bytes = struct_size.min(size_of::<T>());
             let caller_struct_ptr = self.0.cast::<u8>();
             // SAFETY: the caller's structure has `struct_size` bytes, and `options` has at least
-            // `copied_bytes`.
+            // `known_bytes`.
             unsafe {
-                caller_struct_ptr.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes);
+                caller_struct_ptr.copy_to_nonoverlapping(options.as_mut_ptr().cast(), known_bytes);
             }
             // SAFETY: `index` is less than `struct_size`, so it lies within the caller's structure.
-            let is_byte_set = |index| unsafe { *caller_struct_ptr.add(index) } != 0;
-            if (copied_bytes..struct_size).any(is_byte_set) {
+            let is_byte_nonzero = |index| unsafe { *caller_struct_ptr.add(index) } != 0;
+            if (known_bytes..struct_size).any(is_byte_nonzero) {
                 return Err(CallError::invalid_argument(
                     "an unknown option is set: this libtenfour is older than the tenfour.h that the program was compiled with".to_owned(),
                 ));
@@ -276,9 +276,10 @@ impl DataPtr {
     /// pointer is NULL and the length is not zero.
     pub fn to_raw_slice(self, len: usize) -> Result<RawSlice, CallError> {
         let start = NonNull::new(self.0.cast_mut().cast::<u8>());
-        let is_valid = len <= isize::MAX as usize && self.0.addr().checked_add(len).is_some();
+        let fits_address_space =
+            len <= isize::MAX as usize && self.0.addr().checked_add(len).is_some();
         match start {
-            _ if !is_valid => Err(CallError::invalid_argument(format!(
+            _ if !fits_address_space => Err(CallError::invalid_argument(format!(
                 "invalid buffer: {len} bytes at this address exceed the address space"
             ))),
             None if len > 0 => Err(CallError::invalid_argument(format!(

@@ -104,17 +104,26 @@ extern "C" fn tenfour_upload_part(
                     client,
                     bucket,
                     key,
-                    upload_id: id,
+                    upload_id,
                     ..
                 } = &*upload;
-                let (sdk, options) = (&client.sdk, PutOptions::default());
+                let (sdk_client, options) = (&client.sdk, PutOptions::default());
                 let uploaded_part = match &body {
                     WriteSource::Host(bytes) => {
-                        sdk.upload_part(bucket, key, id, part_number, bytes, &options)
+                        sdk_client
+                            .upload_part(bucket, key, upload_id, part_number, bytes, &options)
                             .await?
                     }
                     WriteSource::Device(region) => {
-                        sdk.upload_part_from_device(bucket, key, id, part_number, region, &options)
+                        sdk_client
+                            .upload_part_from_device(
+                                bucket,
+                                key,
+                                upload_id,
+                                part_number,
+                                region,
+                                &options,
+                            )
                             .await?
                     }
                 };
@@ -162,7 +171,7 @@ extern "C" fn tenfour_upload_complete(
                     client,
                     bucket,
                     key,
-                    upload_id: id,
+                    upload_id,
                     ..
                 } = &*upload;
                 let object_size = part_sizes.iter().sum();
@@ -174,7 +183,7 @@ extern "C" fn tenfour_upload_complete(
                 };
                 let (completed_object, version_id) = client
                     .sdk
-                    .complete_version(bucket, key, id, &parts, &options)
+                    .complete_version(bucket, key, upload_id, &parts, &options)
                     .await?;
                 object.set(|| {
                     stored_object_view(
@@ -210,10 +219,10 @@ extern "C" fn tenfour_upload_abort(
                     client,
                     bucket,
                     key,
-                    upload_id: id,
+                    upload_id,
                     ..
                 } = &*upload;
-                Ok(client.sdk.abort_upload(bucket, key, id).await?)
+                Ok(client.sdk.abort_upload(bucket, key, upload_id).await?)
             };
             Ok(PreparedCall::without_memory(future, true))
         },

@@ -225,7 +225,7 @@ impl ToEntry for VersionEntry {
         match self {
             Self::Version {
                 key,
-                version,
+                version: version_id,
                 is_latest,
                 is_marker,
                 size,
@@ -237,7 +237,7 @@ impl ToEntry for VersionEntry {
                 is_marker: *is_marker,
                 modified_ms: to_c_millis(*modified_ms),
                 etag: strings.add(&etag.to_string()),
-                version_id: strings.add(version),
+                version_id: strings.add(version_id),
                 ..entry_for_key(key, strings)
             },
             Self::CommonPrefix(prefix) => EntryView {
@@ -272,7 +272,7 @@ pub fn listing_view(items: &[impl ToEntry], next_token: Option<&str>) -> ViewPtr
     let mut strings = StringArena::default();
     let entries: Vec<EntryView> = items
         .iter()
-        .map(|entry| entry.to_entry(&mut strings))
+        .map(|item| item.to_entry(&mut strings))
         .collect();
     let entry_pointers: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
     let view = ListingView {

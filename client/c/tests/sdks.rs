@@ -33,5 +33,9 @@ fn sdks_work_over_every_transport() {
     let output = command.output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "check_sdks.py failed: {}", output.status);
+    assert!(
+        output.status.success(),
+        "check_sdks.py failed: {}",
+        output.status
+    );
 }

@@ -34,7 +34,7 @@ type ItemReadTuple = (usize, usize, u64, ObjectTuple);
 type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
 /// The ETag, the name of the client-to-gateway transport, and the name of the gateway-to-node
 /// transport.
-type PutResultTuple = (String, String, String);
+type PutItemResultTuple = (String, String, String);
 
 /// An item's result as Python sees it: a value or an exception object.
 #[derive(IntoPyObject)]
@@ -104,19 +104,19 @@ pub fn get_many(
     let core = client.core(py)?;
     let mut item_outcomes: Vec<_> = items.iter().map(|_| None).collect();
     let mut buffer_bytes = items.len() * GUESSED_ITEM_BYTES;
-    let mut pending_indexes_and_items: (Vec<usize>, Vec<GetItem>) =
+    let mut unread_indexes_and_items: (Vec<usize>, Vec<GetItem>) =
         items.into_iter().map(to_get_item).enumerate().unzip();
     let mut are_sizes_known = false;
-    while !pending_indexes_and_items.0.is_empty() {
-        let (indexes, items) = std::mem::take(&mut pending_indexes_and_items);
+    while !unread_indexes_and_items.0.is_empty() {
+        let (indexes, items) = std::mem::take(&mut unread_indexes_and_items);
         let (buffer, batch_result) = core.wait(py, || {
             read_into_staging_buffer(&core, bucket, &items, buffer_bytes)
         })?;
         let requested_count = items.len();
         for ((index, item), result) in indexes.into_iter().zip(items).zip(batch_result.items) {
             if matches!(&result, Err(error) if error.code() == Some(BUFFER_TOO_SMALL)) {
-                pending_indexes_and_items.0.push(index);
-                pending_indexes_and_items.1.push(item);
+                unread_indexes_and_items.0.push(index);
+                unread_indexes_and_items.1.push(item);
                 continue;
             }
             let copy_to_bytes_object = |item: GotItem| {
@@ -128,10 +128,10 @@ pub fn get_many(
         // Once the buffer is sized from the real item sizes, each request should read at least one
         // item. If it reads none, the objects are growing or exceed `STAGING_BYTES_MAX`. Leave them
         // to the caller, which reads each with its own GET.
-        let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
+        let is_stuck = are_sizes_known && unread_indexes_and_items.0.len() == requested_count;
         if is_stuck
             || batch_result.missing_bytes
-                > pending_indexes_and_items.0.len() as u64 * BATCH_AVERAGE_ITEM_BYTES_MAX
+                > unread_indexes_and_items.0.len() as u64 * BATCH_AVERAGE_ITEM_BYTES_MAX
         {
             break;
         }
@@ -182,7 +182,7 @@ pub fn put_many(
     objects: Vec<(String, Bound<'_, PyAny>)>,
     headers: Vec<(String, String)>,
     only_if_absent: bool,
-) -> PyResult<Vec<ItemOutcome<PutResultTuple>>> {
+) -> PyResult<Vec<ItemOutcome<PutItemResultTuple>>> {
     let core = client.core(py)?;
     let options = PutOptions {
         headers: Headers(headers),
@@ -202,9 +202,9 @@ pub fn put_many(
         items.push(PutItem::new(key, body).with_options(options.clone()));
     }
     let client = &core.client;
-    let results = core.wait(py, || async move { client.put_many(bucket, &items).await })?;
+    let put_results = core.wait(py, || async move { client.put_many(bucket, &items).await })?;
     let to_tuple = |Stored { etag, served, .. }| (etag.to_string(), served.carrier, served.fabric);
-    Ok(results
+    Ok(put_results
         .into_iter()
         .map(|result| ItemOutcome::new(py, result.map(to_tuple)))
         .collect())

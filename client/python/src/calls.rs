@@ -25,10 +25,10 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// so reading them takes one round trip.
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
 /// Maximum number of times that a read restarts because the object was replaced during the read.
-const REPLACED_RETRIES_MAX: u32 = 5;
+const READ_RESTARTS_MAX: u32 = 5;
 /// Attempt numbers for a read that needs several GETs. Such a read restarts if the object is
 /// replaced between two GETs.
-pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
+pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=READ_RESTARTS_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
 /// Error code for a destination buffer that is too small. The client generates it, not the gateway.
@@ -89,7 +89,7 @@ impl ReadRequest<'_> {
     pub fn should_restart(&self, error: &Error, attempt: u32) -> bool {
         error.code() == Some("PreconditionFailed")
             && self.etag.is_none()
-            && attempt < REPLACED_RETRIES_MAX
+            && attempt < READ_RESTARTS_MAX
     }
 }
 
@@ -103,24 +103,25 @@ impl ClientCore {
         part_bytes: usize,
     ) -> PyResult<Self> {
         let cpu_count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let runtime = Builder::new_multi_thread()
+        let tokio_runtime = Builder::new_multi_thread()
             .worker_threads(cpu_count.clamp(1, 4))
             .thread_name("tenfour")
             .enable_all()
             .build()?;
-        let client = block_on_interruptibly(py, runtime.handle(), || Client::connect(config))?
-            .map_err(|error| errors::to_exception(py, &error))?;
+        let client =
+            block_on_interruptibly(py, tokio_runtime.handle(), || Client::connect(config))?
+                .map_err(|error| errors::to_exception(py, &error))?;
         let registration_cache = RegistrationCache::new(cache_bytes);
         let weak_registration_cache = Arc::downgrade(&registration_cache);
-        runtime.spawn(async move {
+        tokio_runtime.spawn(async move {
             while let Some(registration_cache) = weak_registration_cache.upgrade() {
                 registration_cache.evict_idle();
                 drop(registration_cache);
                 tokio::time::sleep(IDLE_TIMEOUT / 4).await;
             }
         });
-        let (runtime_handle, copied_bytes) = (runtime.handle().clone(), AtomicU64::new(0));
-        let runtime = Some(runtime);
+        let (runtime_handle, copied_bytes) = (tokio_runtime.handle().clone(), AtomicU64::new(0));
+        let runtime = Some(tokio_runtime);
         Ok(Self {
             client,
             registrations: registration_cache,
@@ -172,8 +173,8 @@ impl ClientCore {
         match memory {
             Memory::Host(memory) => Ok(ResolvedMemory::Host(memory)),
             Memory::Device(array) => {
-                let adopt_result = py.detach(|| self.client.adopt_device(array));
-                adopt_result
+                let device_region_result = py.detach(|| self.client.adopt_device(array));
+                device_region_result
                     .map(ResolvedMemory::Device)
                     .map_err(|error| PyBufferError::new_err(error.to_string()))
             }
@@ -242,7 +243,7 @@ impl ClientCore {
         let chunk_end = start.saturating_add(INITIAL_READ_BYTES as u64);
         let stop = Some(stop.map_or(chunk_end, |stop| stop.min(chunk_end)));
         let buffer = self.client.buffer(INITIAL_READ_BYTES).await?;
-        let first_request = ReadRequest {
+        let first_chunk_request = ReadRequest {
             bucket,
             key,
             start,
@@ -251,7 +252,7 @@ impl ClientCore {
         };
         let (buffer, result) = self
             .client
-            .get_object(bucket, key, buffer, &first_request.to_get_options())
+            .get_object(bucket, key, buffer, &first_chunk_request.to_get_options())
             .await;
         match (result, buffer) {
             (Ok(response), Some(buffer)) => {
@@ -265,7 +266,7 @@ impl ClientCore {
             {
                 let head_request = ReadRequest {
                     stop: None,
-                    ..first_request
+                    ..first_chunk_request
                 };
                 let head_response = self
                     .client
@@ -300,26 +301,26 @@ impl ClientCore {
             bucket, key, etag, ..
         } = *request;
         let (mut start, mut last_response) = (request.start, None);
-        for chunk_offset in range.clone().step_by(GET_BYTES_MAX) {
-            let chunk_end = range.end.min(chunk_offset + GET_BYTES_MAX);
-            let stop = start + (chunk_end - chunk_offset) as u64;
+        for chunk_region_start in range.clone().step_by(GET_BYTES_MAX) {
+            let chunk_region_end = range.end.min(chunk_region_start + GET_BYTES_MAX);
+            let chunk_object_end = start + (chunk_region_end - chunk_region_start) as u64;
             let chunk_request = ReadRequest {
                 bucket,
                 key,
                 start,
-                stop: Some(stop),
+                stop: Some(chunk_object_end),
                 etag,
             };
-            let chunk_buffer = writable_slice(region, chunk_offset..chunk_end)?;
+            let chunk_buffer = writable_slice(region, chunk_region_start..chunk_region_end)?;
             let response = self
                 .client
                 .get_object(bucket, key, chunk_buffer, &chunk_request.to_get_options())
                 .await
                 .1?;
-            if response.bytes != chunk_end - chunk_offset {
+            if response.bytes != chunk_region_end - chunk_region_start {
                 return Err(Error::Broken);
             }
-            (start, last_response) = (stop, Some(response));
+            (start, last_response) = (chunk_object_end, Some(response));
         }
         Ok(last_response)
     }
@@ -331,7 +332,7 @@ impl ClientCore {
         request: &ReadRequest<'_>,
         destination: ResolvedMemory,
     ) -> Result<(usize, ReadResult), Error> {
-        let (buffer_bytes, result) = match destination {
+        let (destination_bytes, result) = match destination {
             ResolvedMemory::Host(memory) => {
                 (memory.bytes(), self.read_into_host(request, memory).await)
             }
@@ -356,8 +357,8 @@ impl ClientCore {
                     .head_object(request.bucket, request.key, &request.to_get_options())
                     .await?;
                 let needed_bytes = head_response.range.1.saturating_sub(head_response.range.0);
-                Err(Error::Refused(if needed_bytes > buffer_bytes as u64 {
-                    buffer_too_small_error(needed_bytes, buffer_bytes)
+                Err(Error::Refused(if needed_bytes > destination_bytes as u64 {
+                    buffer_too_small_error(needed_bytes, destination_bytes)
                 } else {
                     error
                 }))
@@ -371,18 +372,18 @@ impl ClientCore {
         request: &ReadRequest<'_>,
         memory: PythonMemory,
     ) -> Result<(usize, ReadResult), Error> {
-        let buffer_bytes = memory.bytes();
+        let destination_bytes = memory.bytes();
         let uses_rdma_device = self.uses_rdma_device().await?;
         let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
-        if buffer_bytes > GET_BYTES_MAX {
+        if destination_bytes > GET_BYTES_MAX {
             return self
-                .read_in_chunks(request, &region, offset..offset + buffer_bytes)
+                .read_in_chunks(request, &region, offset..offset + destination_bytes)
                 .await;
         }
-        let host_buffer = writable_slice(&region, offset..offset + buffer_bytes)?;
-        if uses_rdma_device && buffer_bytes < self.zero_copy_min_bytes {
+        let host_buffer = writable_slice(&region, offset..offset + destination_bytes)?;
+        if uses_rdma_device && destination_bytes < self.zero_copy_min_bytes {
             let (buffer, result) = self
-                .get_into_buffer(request, self.client.buffer(buffer_bytes).await?)
+                .get_into_buffer(request, self.client.buffer(destination_bytes).await?)
                 .await;
             let (response, buffer) = (result?, buffer.ok_or(Error::Broken)?);
             let mut host_buffer = host_buffer;
@@ -413,9 +414,9 @@ impl ClientCore {
 
     /// Returns the caller's memory as a buffer that the gateway can write to.
     pub async fn prepare_destination(&self, memory: PythonMemory) -> Result<Buffer, Error> {
-        let buffer_bytes = memory.bytes();
+        let destination_bytes = memory.bytes();
         let RegionSlice { region, offset } = self.adopt(memory, self.uses_rdma_device().await?);
-        writable_slice(&region, offset..offset + buffer_bytes)
+        writable_slice(&region, offset..offset + destination_bytes)
     }
 
     /// Reads from an open object, starting at `position`, into the start of the caller's memory.
@@ -426,12 +427,17 @@ impl ClientCore {
         position: u64,
         memory: PythonMemory,
     ) -> Result<usize, Error> {
-        let buffer_bytes = memory.bytes();
+        let destination_bytes = memory.bytes();
         let uses_rdma_device =
-            !self.read_uses_cpu_copy(handle, buffer_bytes) && self.uses_rdma_device().await?;
+            !self.read_uses_cpu_copy(handle, destination_bytes) && self.uses_rdma_device().await?;
         let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
-        self.read_handle_range(handle, position, &region, offset..offset + buffer_bytes)
-            .await
+        self.read_handle_range(
+            handle,
+            position,
+            &region,
+            offset..offset + destination_bytes,
+        )
+        .await
     }
 
     /// Reads from an open object, starting at `position`, into `range` of `region`. Returns the

@@ -212,20 +212,20 @@ impl NativeClient {
             writable_slice(&region, 0..first_chunk.len())
                 .map_err(to_exception)?
                 .copy_from_slice(first_chunk);
-            let rest_start = start + first_chunk.len() as u64;
-            let rest_request = ReadRequest {
-                start: rest_start,
+            let remainder_start = start + first_chunk.len() as u64;
+            let remainder_request = ReadRequest {
+                start: remainder_start,
                 stop: None,
                 etag: Some(read_result.object.etag),
                 ..request
             };
-            let rest_read_result = core.wait_for_result(py, || {
-                core.read_exact_into(&rest_request, &region, first_chunk.len()..total_len)
+            let remainder_result = core.wait_for_result(py, || {
+                core.read_exact_into(&remainder_request, &region, first_chunk.len()..total_len)
             });
             // Dropping the region deregisters its memory from the RDMA device. That is slow, so
             // release the GIL meanwhile.
             py.detach(move || drop(region));
-            match rest_read_result? {
+            match remainder_result? {
                 Ok(_) => {
                     return Ok((
                         bytes,

@@ -88,7 +88,7 @@ impl<'a> Upload<'a> {
             options,
             part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
         );
-        let upload_parts_future = upload_parts_future.await.map_err(|error| match error {
+        let uploaded_parts = upload_parts_future.await.map_err(|error| match error {
             // Creating the upload or uploading a part never changes the object. So even if that
             // step's outcome is unknown, the PUT as a whole has definitely failed.
             Error::OutcomeUnknown => Error::Broken,
@@ -101,13 +101,7 @@ impl<'a> Upload<'a> {
         };
         let upload_id = self.upload_id.get().ok_or(Error::Broken)?;
         let (completed_object, version_id) = client
-            .complete_version(
-                bucket,
-                key,
-                upload_id,
-                &upload_parts_future,
-                &complete_options,
-            )
+            .complete_version(bucket, key, upload_id, &uploaded_parts, &complete_options)
             .await?;
         let checksums = completed_object.checksum.into_iter().collect();
         Ok((

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for each of two shutdown steps. The first waits for the closed connection to stop
 /// accessing Python buffers. The second waits for the runtime's threads to stop.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
     /// The signal of the `Cancellation` whose `run` method is executing on this thread, if any.
@@ -114,18 +114,18 @@ impl PendingShutdown {
         self.registrations.clear();
         disconnect(self.runtime.handle(), &self.client);
         drop(self.client);
-        self.runtime.shutdown_timeout(RELEASE_TIMEOUT);
+        self.runtime.shutdown_timeout(SHUTDOWN_STEP_TIMEOUT);
         // Acquire the GIL once, so that the Python objects dropped above are released now instead
         // of on the next call into this package.
         let _ = Python::try_attach(|_| ());
     }
 }
 
-/// Closes the connection, and waits up to `RELEASE_TIMEOUT` for it to stop accessing Python
+/// Closes the connection, and waits up to `SHUTDOWN_STEP_TIMEOUT` for it to stop accessing Python
 /// buffers.
 pub fn disconnect(runtime_handle: &Handle, client: &Client) {
-    let result =
-        runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
+    let result = runtime_handle
+        .block_on(async { timeout(SHUTDOWN_STEP_TIMEOUT, client.disconnect()).await });
     // A timeout can be ignored, because the buffers stay pinned until the connection releases them.
     drop(result);
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Returns the directory of this test binary.
-fn build_dir() -> PathBuf {
+fn test_binary_dir() -> PathBuf {
     std::env::current_exe()
         .unwrap()
         .parent()
@@ -36,27 +36,31 @@ fn venv_python() -> Option<PathBuf> {
     None
 }
 
-fn assert_script_passes(script_name: &str, arguments: &[&Path]) {
+fn assert_script_passes(script_name: &str, extra_arguments: &[&Path]) {
     let Some(python) = venv_python() else { return };
-    let library_path = build_dir().join("lib_native.so");
+    let library_path = test_binary_dir().join("lib_native.so");
     assert!(
         library_path.is_file(),
         "{} is missing",
         library_path.display()
     );
-    let script_name = Path::new(env!("CARGO_MANIFEST_DIR"))
+    let script_path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests")
         .join(script_name);
     let output = Command::new(python)
-        .arg(script_name)
+        .arg(script_path)
         .arg("--native")
         .arg(library_path)
-        .args(arguments)
+        .args(extra_arguments)
         .output()
         .unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "the Python check script failed: {}", output.status);
+    assert!(
+        output.status.success(),
+        "the Python check script failed: {}",
+        output.status
+    );
 }
 
 #[test]
@@ -86,7 +90,7 @@ fn type_hints_pass_mypy() {
 }
 
 fn assert_script_passes_with_cluster(script_name: &str) {
-    let binary_path = build_dir().parent().unwrap().join("tenfour");
+    let binary_path = test_binary_dir().parent().unwrap().join("tenfour");
     assert!(
         binary_path.is_file(),
         "{} is missing: cargo test --workspace builds it",
@@ -111,6 +115,6 @@ fn gpu_array_checks_pass() {
 }
 
 #[test]
-fn nodes_write_into_arrays() {
+fn storage_nodes_write_directly_into_arrays() {
     assert_script_passes_with_cluster("check_direct.py");
 }

@@ -45,10 +45,10 @@ impl Client {
                 Route::Http(http) => http.create_bucket(bucket).await,
                 Route::Rdma(link) => {
                     let mode = TransferMode::Pull(Vec::new());
-                    let digest = *blake3::hash(&[]).as_bytes();
+                    let empty_body_digest = *blake3::hash(&[]).as_bytes();
                     let content = Content {
                         size: 0,
-                        digest,
+                        digest: empty_body_digest,
                         md5: None,
                         checksum: None,
                         checksum_kind: None,
@@ -171,7 +171,7 @@ impl Client {
             ..ListOptions::default()
         };
         let on_event = &mut |event| {
-            let RequestEvent::Entries(entries) = event else {
+            let RequestEvent::ObjectEntries(entries) = event else {
                 return None;
             };
             let entry_count = entries.len();
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
-        let rejection = |code: &str| {
+        let failure_with_code = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Failure::from(Refusal {
                 code,
@@ -208,19 +208,19 @@ mod tests {
         };
         assert!(is_unsupported_by_gateway(
             "photos",
-            &rejection("InvalidBucketName")
+            &failure_with_code("InvalidBucketName")
         ));
         assert!(is_unsupported_by_gateway(
             "",
-            &rejection("InvalidBucketName")
+            &failure_with_code("InvalidBucketName")
         ));
         assert!(!is_unsupported_by_gateway(
             "No_Bucket",
-            &rejection("InvalidBucketName")
+            &failure_with_code("InvalidBucketName")
         ));
         assert!(!is_unsupported_by_gateway(
             "photos",
-            &rejection("NoSuchBucket")
+            &failure_with_code("NoSuchBucket")
         ));
     }
 }

@@ -147,12 +147,12 @@ impl Client {
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let cuda_region = Arc::new(self.inner.cuda_devices.region(memory)?);
         let range = 0..cuda_region.bytes();
-        let shared = Arc::new(DeviceAllocation {
+        let allocation = Arc::new(DeviceAllocation {
             cuda_region,
             exported_memory: OnceLock::new(),
         });
         Ok(DeviceRegion {
-            allocation: shared,
+            allocation,
             range,
             keepalive: None,
         })
@@ -192,7 +192,7 @@ impl Client {
         &self,
         bucket: &str,
         key: &str,
-        source: &DeviceRegion,
+        source_region: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
         let bucket_with_selector = VersionSelector::ReportVersions.append_to(bucket);
@@ -203,14 +203,14 @@ impl Client {
             options,
         };
         match self
-            .put_device_with_retries(self.new_put_retry_state(options), put_call, source)
+            .put_region_with_retries(self.new_put_retry_state(options), put_call, source_region)
             .await
         {
             Err(error) if is_selector_unsupported_error(&bucket_with_selector, &error) => {
-                self.put_device_with_retries(
+                self.put_region_with_retries(
                     self.new_put_retry_state(options),
                     PutCall { bucket, ..put_call },
-                    source,
+                    source_region,
                 )
                 .await
             }
@@ -225,7 +225,7 @@ impl Client {
         key: &str,
         upload_id: &str,
         part_number: u32,
-        source: &DeviceRegion,
+        source_region: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let put_call = PutCall {
@@ -235,23 +235,27 @@ impl Client {
             options,
         };
         Ok(self
-            .put_device_with_retries(RetryState::new(self, RetrySafety::Safe), put_call, source)
+            .put_region_with_retries(
+                RetryState::new(self, RetrySafety::Safe),
+                put_call,
+                source_region,
+            )
             .await?
             .0)
     }
 
-    async fn put_device_with_retries(
+    async fn put_region_with_retries(
         &self,
         mut retry_state: RetryState,
         put_call: PutCall<'_>,
-        source: &DeviceRegion,
+        source_region: &DeviceRegion,
     ) -> Result<StoredWithVersionId, Error> {
-        put_call.check_size(source.len())?;
+        put_call.check_size(source_region.len())?;
         let mut cached_digest = None;
         loop {
             let result = match self.choose_route().await {
                 Ok(Route::Rdma(link)) => {
-                    self.put_in_place(&link, put_call, source, &mut cached_digest)
+                    self.put_in_place(&link, put_call, source_region, &mut cached_digest)
                         .await
                 }
                 Ok(Route::Http(_)) => Ok(None),
@@ -263,7 +267,7 @@ impl Client {
                 Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
-        let host_copy = self.copy_to_host(source).await?;
+        let host_copy = self.copy_to_host(source_region).await?;
         self.put(&mut retry_state, put_call, &host_copy).await
     }
 
@@ -273,22 +277,25 @@ impl Client {
         &self,
         link: &Arc<Link>,
         put_call: PutCall<'_>,
-        source: &DeviceRegion,
+        source_region: &DeviceRegion,
         cached_digest: &mut Option<[u8; 32]>,
     ) -> Result<Option<StoredWithVersionId>, Failure> {
         if put_call.options.mode == PutMode::Push {
             return Ok(None);
         }
-        let Some(exported_memory) = self.export_for_link(link, source).await? else {
+        let Some(exported_memory) = self.export_for_rdma(link, source_region).await? else {
             return Ok(None);
         };
         let digest = match *cached_digest {
             Some(digest) => digest,
-            None => *cached_digest.insert(self.digest_on_gpu(source, source.len()).await?),
+            None => *cached_digest.insert(
+                self.digest_on_gpu(source_region, source_region.len())
+                    .await?,
+            ),
         };
         let mut grants = RequestGrants::default();
-        for offset in source.range.clone().step_by(GRANT_BYTES_MAX) {
-            let range = offset..source.range.end.min(offset + GRANT_BYTES_MAX);
+        for offset in source_region.range.clone().step_by(GRANT_BYTES_MAX) {
+            let range = offset..source_region.range.end.min(offset + GRANT_BYTES_MAX);
             let grant = link
                 .core
                 .connection
@@ -304,9 +311,13 @@ impl Client {
             .map(DeviceGrant::remote)
             .collect();
         let mut call = link.register_call(grants).await?;
-        call.send(put_call.build_request(source.len(), digest, TransferMode::Pull(remote_ranges)))
-            .await?;
-        await_put_response(self, link, &mut call, source.len())
+        call.send(put_call.build_request(
+            source_region.len(),
+            digest,
+            TransferMode::Pull(remote_ranges),
+        ))
+        .await?;
+        await_put_response(self, link, &mut call, source_region.len())
             .await
             .map(Some)
     }
@@ -319,7 +330,7 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         if let Route::Rdma(link) = route
-            && let Some(exported_memory) = self.export_for_link(link, destination_region).await?
+            && let Some(exported_memory) = self.export_for_rdma(link, destination_region).await?
             && let Some(result) = self
                 .get_in_place(
                     link,
@@ -349,14 +360,14 @@ impl Client {
         };
         let split_read = SplitRead::from_head(head_response, destination_region.len())?;
         for chunk_range in split_read.chunk_ranges(chunk_bytes) {
-            let destination = destination_region
+            let chunk_region = destination_region
                 .slice(chunk_range.clone())
                 .ok_or_else(unexpected_response)?;
             let result = self
                 .get_via_host_buffer(
                     route,
                     bucket_and_key,
-                    &destination,
+                    &chunk_region,
                     &split_read.chunk_options(&chunk_range),
                 )
                 .await;
@@ -376,7 +387,7 @@ impl Client {
     ) -> Result<Option<Got>, Failure> {
         if destination_region.len() <= GRANT_BYTES_MAX {
             return self
-                .get_with_grant(
+                .get_chunk_in_place(
                     link,
                     bucket_and_key,
                     (exported_memory, destination_region),
@@ -393,14 +404,14 @@ impl Client {
         )
         .await?;
         for chunk_range in split_read.chunk_ranges(GRANT_BYTES_MAX) {
-            let destination = destination_region
+            let chunk_region = destination_region
                 .slice(chunk_range.clone())
                 .ok_or_else(unexpected_response)?;
             let result = self
-                .get_with_grant(
+                .get_chunk_in_place(
                     link,
                     bucket_and_key,
-                    (exported_memory, &destination),
+                    (exported_memory, &chunk_region),
                     &split_read.chunk_options(&chunk_range),
                 )
                 .await;
@@ -412,7 +423,7 @@ impl Client {
         Ok(Some(split_read.into_result()))
     }
 
-    async fn get_with_grant(
+    async fn get_chunk_in_place(
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
@@ -448,7 +459,7 @@ impl Client {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
         };
-        let (result, digest) =
+        let (result, expected_digest) =
             parse_read_response(reply.result?, destination_region.len(), transport_info)?;
         // The grants are revoked, so the gateway can no longer change the data. Make the gateway's
         // RDMA writes visible to GPU kernels, and then verify the digest.
@@ -456,7 +467,7 @@ impl Client {
             Ok(allocation.cuda_region.flush_rdma_writes()?)
         })
         .await?;
-        if self.digest_on_gpu(destination_region, result.bytes).await? == digest {
+        if self.digest_on_gpu(destination_region, result.bytes).await? == expected_digest {
             Ok(Some(result))
         } else {
             Err(Failure::not_applied(Error::Corrupt))
@@ -489,8 +500,8 @@ impl Client {
     }
 
     /// Copies the region to host memory, for an ordinary PUT.
-    async fn copy_to_host(&self, source: &DeviceRegion) -> Result<Frozen, Error> {
-        let len = source.len();
+    async fn copy_to_host(&self, source_region: &DeviceRegion) -> Result<Frozen, Error> {
+        let len = source_region.len();
         let read_to_host = move |allocation: &DeviceAllocation, offset: usize| {
             let mut host_copy = Vec::new();
             if host_copy.try_reserve_exact(len).is_err() {
@@ -502,7 +513,7 @@ impl Client {
                 .read(offset, &mut host_copy)
                 .map(|()| Some(host_copy))
         };
-        let host_copy = self.run_gpu_call(source, len, read_to_host).await?;
+        let host_copy = self.run_gpu_call(source_region, len, read_to_host).await?;
         let host_copy = host_copy.ok_or(Error::Buffer(
             "not enough host memory to copy the data from the GPU: upload it in smaller parts",
         ))?;
@@ -513,7 +524,7 @@ impl Client {
     /// Exports the region through DMA-BUF, so that the gateway can access it over the connection
     /// `link`. Returns `None` if the data must be copied through host memory instead. Logs the
     /// reason, unless the region is simply too small.
-    async fn export_for_link(
+    async fn export_for_rdma(
         &self,
         link: &Link,
         region: &DeviceRegion,
@@ -556,17 +567,17 @@ impl Client {
 
     /// Runs `gpu_call` on a blocking thread, because GPU driver calls block. `gpu_call` receives the
     /// region's allocation, and the region's offset in it. The timeout is the same as for
-    /// transferring `len` bytes to a gateway.
+    /// transferring `transfer_bytes` bytes to a gateway.
     async fn run_gpu_call<T: Send + 'static>(
         &self,
         region: &DeviceRegion,
-        len: usize,
+        transfer_bytes: usize,
         gpu_call: impl FnOnce(&DeviceAllocation, usize) -> Result<T, PointerError> + Send + 'static,
     ) -> Result<T, Failure> {
         let region = region.clone();
         let task =
             tokio::task::spawn_blocking(move || gpu_call(&region.allocation, region.range.start));
-        match timeout(self.response_timeout(len).scaled(), task).await {
+        match timeout(self.response_timeout(transfer_bytes).scaled(), task).await {
             Ok(Ok(gpu_result)) => gpu_result.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => Err(Failure::not_applied(Error::Config(
                 "a call to the GPU driver timed out or panicked".to_owned(),
@@ -578,9 +589,9 @@ impl Client {
 /// Converts the grant errors that still allow a copy through host memory to `Ok(None)`. Other
 /// results pass through.
 fn grant_or_copy_fallback(
-    grant: Result<DeviceGrant, GrantError>,
+    grant_result: Result<DeviceGrant, GrantError>,
 ) -> Result<Option<DeviceGrant>, Failure> {
-    match grant {
+    match grant_result {
         Ok(grant) => Ok(Some(grant)),
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {
             log_copy_fallback(match error {

@@ -62,11 +62,11 @@ pub(super) async fn sha256_digest(bytes: &[u8]) -> [u8; 32] {
 /// Verifies an object received over HTTP against its full-object checksum. Supports every algorithm
 /// except SHA-1.
 pub(super) struct ChecksumVerifier {
-    expected: Vec<u8>,
-    hasher: Hasher,
+    expected_checksum: Vec<u8>,
+    hasher: ChecksumHasher,
 }
 
-enum Hasher {
+enum ChecksumHasher {
     Crc(Box<crc_fast::Digest>),
     Sha256(Context),
 }
@@ -79,17 +79,20 @@ impl ChecksumVerifier {
             .iter()
             .filter(|checksum| checksum.parts.is_none())
             .find_map(|checksum| {
-                let crc_hasher =
-                    |algorithm| Some(Hasher::Crc(Box::new(crc_fast::Digest::new(algorithm))));
+                let crc_hasher = |algorithm| {
+                    Some(ChecksumHasher::Crc(Box::new(crc_fast::Digest::new(
+                        algorithm,
+                    ))))
+                };
                 let hasher = match checksum.kind {
                     ChecksumKind::Crc32 => crc_hasher(CrcAlgorithm::Crc32IsoHdlc),
                     ChecksumKind::Crc32c => crc_hasher(CrcAlgorithm::Crc32Iscsi),
                     ChecksumKind::Crc64Nvme => crc_hasher(CrcAlgorithm::Crc64Nvme),
-                    ChecksumKind::Sha256 => Some(Hasher::Sha256(Context::new(&SHA256))),
+                    ChecksumKind::Sha256 => Some(ChecksumHasher::Sha256(Context::new(&SHA256))),
                     ChecksumKind::Sha1 => None,
                 };
                 Some(Self {
-                    expected: checksum.value.clone(),
+                    expected_checksum: checksum.value.clone(),
                     hasher: hasher?,
                 })
             })
@@ -97,8 +100,8 @@ impl ChecksumVerifier {
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         match &mut self.hasher {
-            Hasher::Crc(hasher) => hasher.update(bytes),
-            Hasher::Sha256(hasher) => hasher.update(bytes),
+            ChecksumHasher::Crc(hasher) => hasher.update(bytes),
+            ChecksumHasher::Sha256(hasher) => hasher.update(bytes),
         }
     }
 
@@ -106,8 +109,11 @@ impl ChecksumVerifier {
     pub(super) fn matches(self) -> bool {
         match self.hasher {
             // A 32-bit CRC is in the low bytes of the `u64`.
-            Hasher::Crc(hasher) => hasher.finalize().to_be_bytes().ends_with(&self.expected),
-            Hasher::Sha256(hasher) => hasher.finish().as_ref() == self.expected,
+            ChecksumHasher::Crc(hasher) => hasher
+                .finalize()
+                .to_be_bytes()
+                .ends_with(&self.expected_checksum),
+            ChecksumHasher::Sha256(hasher) => hasher.finish().as_ref() == self.expected_checksum,
         }
     }
 }
@@ -116,10 +122,14 @@ impl ChecksumVerifier {
 mod tests {
     use super::*;
 
-    fn checksum_matches(kind: ChecksumKind, value: &[u8], bytes: &[u8]) -> Option<bool> {
+    fn checksum_matches(
+        kind: ChecksumKind,
+        expected_checksum: &[u8],
+        bytes: &[u8],
+    ) -> Option<bool> {
         let mut verifier = ChecksumVerifier::for_checksums(&[Checksum {
             kind,
-            value: value.to_vec(),
+            value: expected_checksum.to_vec(),
             parts: None,
         }])?;
         bytes.chunks(3).for_each(|chunk| verifier.update(chunk));

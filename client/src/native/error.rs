@@ -217,7 +217,7 @@ pub(super) fn unexpected_response() -> Failure {
 }
 
 /// Builds the same error that a gateway returns for a range that does not fit in the buffer.
-pub(super) fn buffer_too_small(needed_bytes: u64, buffer_bytes: usize) -> Failure {
+pub(super) fn buffer_too_small_failure(needed_bytes: u64, buffer_bytes: usize) -> Failure {
     let message = format!(
         "The range has {needed_bytes} bytes, but the client's buffer holds only {buffer_bytes}. Pass a \
          larger buffer or request a smaller range."

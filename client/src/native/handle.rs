@@ -69,7 +69,7 @@ struct HandleInner {
     /// (grants), and a concurrent second load would invalidate those of the first.
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested. If so, the object is loaded again after it is reopened.
-    load_requested: AtomicBool,
+    was_load_requested: AtomicBool,
     gateway_copy: RwLock<Option<Arc<LoadedCopy>>>,
     /// Earliest time to load the object again. Set when the gateway withdraws its in-memory copy.
     /// After this time, the next successful read request starts a load in the background.
@@ -146,7 +146,7 @@ impl ObjectHandle {
 
     /// Returns how reads are served at the moment.
     pub fn mode(&self) -> ReadMode {
-        match (self.loaded_copy(), self.binding().as_deref()) {
+        match (self.usable_loaded_copy(), self.binding().as_deref()) {
             (Some(copy), _) if copy.is_mapped() => ReadMode::Mapped,
             (Some(_), _) => ReadMode::RdmaRead,
             (None, Ok(Binding::Pinned(_))) => ReadMode::Request,
@@ -165,9 +165,9 @@ impl ObjectHandle {
     /// impossible, fails with the code `OneSidedUnavailable` and the reason. After such a failure,
     /// the handle remains usable, and reads send requests.
     pub async fn load(&self) -> Result<(), Error> {
-        self.inner.load_requested.store(true, Ordering::Relaxed);
+        self.inner.was_load_requested.store(true, Ordering::Relaxed);
         let _guard = self.inner.load_lock.lock().await;
-        if self.loaded_copy().is_some() {
+        if self.usable_loaded_copy().is_some() {
             return Ok(());
         }
         let binding = self.binding_or_reopen().await?;
@@ -189,16 +189,16 @@ impl ObjectHandle {
         // When the gateway withdraws its in-memory copy, it counts that memory as free. But the
         // memory stays allocated while this client has it mapped. Spawn a task that unmaps the copy
         // promptly, even if the handle is idle.
-        let inner = Arc::downgrade(inner);
+        let weak_inner = Arc::downgrade(inner);
         tokio::spawn(async move {
             let _ = unmap_receiver.await;
-            if let Some(inner) = inner.upgrade() {
-                let mut load_future = inner
+            if let Some(inner) = weak_inner.upgrade() {
+                let mut loaded_copy_guard = inner
                     .gateway_copy
                     .write()
                     .unwrap_or_else(PoisonError::into_inner);
-                if load_future
-                    .take_if(|load_future| load_future.is_withdrawn())
+                if loaded_copy_guard
+                    .take_if(|copy| copy.is_withdrawn())
                     .is_some()
                 {
                     replace_locked(&inner.reload_at, Some(Instant::now() + RELOAD_DELAY));
@@ -217,7 +217,7 @@ impl ObjectHandle {
         }
         self.binding()?;
         let client = &self.inner.client;
-        let length = self.clamp_length(offset, destination.len());
+        let length = self.clamp_to_object_end(offset, destination.len());
         let pool_bytes = client.inner.domain.pool().capacity_bytes();
         let chunk_bytes = STAGING_BYTES_MAX.min(pool_bytes.div_ceil(2));
         let mut position = offset;
@@ -237,10 +237,10 @@ impl ObjectHandle {
     /// This function notices that the gateway has withdrawn its copy only while the client's Tokio
     /// runtime is running, because a task on that runtime receives the notification.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
-        let length = self.clamp_length(offset, destination.len());
+        let length = self.clamp_to_object_end(offset, destination.len());
         let is_valid = self
-            .loaded_copy()?
-            .copy_mapped(offset.min(self.size()), &mut destination[..length])?;
+            .usable_loaded_copy()?
+            .read_from_mapping(offset.min(self.size()), &mut destination[..length])?;
         self.report_if_invalid(is_valid).then_some(length)
     }
 
@@ -307,7 +307,9 @@ impl ObjectHandle {
     /// Like [`ObjectHandle::view`], but returns `None` instead of copying the data.
     pub fn try_view(&self, range: Range<u64>) -> Option<Bytes> {
         let end = range.end.min(self.size());
-        let (view, is_valid) = self.loaded_copy()?.view(range.start.min(end)..end)?;
+        let (view, is_valid) = self
+            .usable_loaded_copy()?
+            .verified_view(range.start.min(end)..end)?;
         self.report_if_invalid(is_valid).then_some(view)
     }
 
@@ -321,11 +323,11 @@ impl ObjectHandle {
         }
     }
 
-    fn clamp_length(&self, offset: u64, length: usize) -> usize {
+    fn clamp_to_object_end(&self, offset: u64, length: usize) -> usize {
         self.size().saturating_sub(offset).min(length as u64) as usize
     }
 
-    fn loaded_copy(&self) -> Option<Arc<LoadedCopy>> {
+    fn usable_loaded_copy(&self) -> Option<Arc<LoadedCopy>> {
         let copy = read_lock(&self.inner.gateway_copy).clone();
         copy.filter(|copy| !copy.is_withdrawn())
     }
@@ -354,8 +356,8 @@ impl ObjectHandle {
         if let Some(length) = self.try_read_at(offset, destination) {
             return Some(length);
         }
-        let length = self.clamp_length(offset, destination.len());
-        let copy = self.loaded_copy()?;
+        let length = self.clamp_to_object_end(offset, destination.len());
+        let copy = self.usable_loaded_copy()?;
         let is_valid = copy
             .read_remote(offset.min(self.size()), &mut destination[..length])
             .await?;
@@ -366,7 +368,7 @@ impl ObjectHandle {
     /// empty or past the end. Fails if the handle is closed.
     fn request_options(&self, offset: u64, length: usize) -> Result<Option<GetOptions>, Error> {
         self.binding()?;
-        let length = self.clamp_length(offset, length) as u64;
+        let length = self.clamp_to_object_end(offset, length) as u64;
         Ok((length > 0).then(|| GetOptions {
             range: native::Range::From(offset, Some(offset + length)),
             conditions: self.same_version_conditions(),
@@ -411,7 +413,7 @@ impl ObjectHandle {
                 }
                 Err(failure) => (Some(destination), Err(failure)),
             };
-            let failure = match result.and_then(|result| result.check_range(&options)) {
+            let attempt_failure = match result.and_then(|result| result.check_range(&options)) {
                 Ok(Got { bytes, served, .. }) => {
                     client.record_transfer_if_copied(is_caller_memory, &served, bytes);
                     self.reload_if_due();
@@ -420,7 +422,7 @@ impl ObjectHandle {
                 Err(failure) => failure,
             };
             match (
-                self.prepare_retry(&binding, failure, &mut retry_state)
+                self.prepare_retry(&binding, attempt_failure, &mut retry_state)
                     .await,
                 buffer,
             ) {

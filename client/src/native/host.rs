@@ -30,7 +30,7 @@ use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Frozen, HostMemory, HostRegion};
 
 /// A boxed GET future.
-type GetFuture<'a> =
+type BoxedGetFuture<'a> =
     Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
 
 /// Chunk size in bytes for reads into memory that the RDMA device could not register.
@@ -94,7 +94,7 @@ impl Client {
 
     /// Returns `source` if this connection can send it in place, or else a copy of it in a buffer
     /// from the client's pool.
-    pub(super) async fn ensure_sendable(
+    pub(super) async fn copy_unless_sendable(
         &self,
         link: &Link,
         source: Frozen,
@@ -117,15 +117,15 @@ impl Client {
         &'a self,
         link: &'a Arc<Link>,
         bucket_and_key: (&'a str, &'a str),
-        (mut destination, range): (Buffer, Range<usize>),
+        (mut destination, destination_range): (Buffer, Range<usize>),
         options: &'a GetOptions,
-    ) -> GetFuture<'a> {
+    ) -> BoxedGetFuture<'a> {
         Box::pin(async move {
             let result = self
                 .read_chunks_via_pool_buffer(
                     link,
                     bucket_and_key,
-                    destination.get_mut(range).unwrap_or_default(),
+                    destination.get_mut(destination_range).unwrap_or_default(),
                     options,
                 )
                 .await;
@@ -146,16 +146,16 @@ impl Client {
         for chunk_range in split_read
             .chunk_ranges(STAGED_READ_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
         {
-            let buffer = self.buffer(chunk_range.len()).await?;
-            let options = split_read.chunk_options(&chunk_range);
-            let (buffer, result) = self
-                .get_over_rdma(link, bucket, key, buffer, &options)
+            let staging_buffer = self.buffer(chunk_range.len()).await?;
+            let chunk_options = split_read.chunk_options(&chunk_range);
+            let (staging_buffer, result) = self
+                .get_over_rdma(link, bucket, key, staging_buffer, &chunk_options)
                 .await;
             split_read.check_chunk(&chunk_range, result)?;
             let chunk_destination = destination
                 .get_mut(chunk_range)
                 .ok_or_else(unexpected_response)?;
-            chunk_destination.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
+            chunk_destination.copy_from_slice(&staging_buffer.ok_or_else(unexpected_response)?);
         }
         let result = split_read.into_result();
         self.inner.record_copy(result.bytes);

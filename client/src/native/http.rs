@@ -11,16 +11,16 @@ mod xml;
 
 use self::error::{classify_http_error, rejection_from_code};
 use self::headers::{
-    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, HeaderList, checksum_header_name, checksum_name,
-    checksum_type_name, checksums_from_headers, encode_base64, etag_from_headers,
-    invalid_name_error, parse_checksum, parse_etag, parse_iso_date_ms, parse_object_info,
-    precondition_header, read_request_headers, validate_stored_headers,
+    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, HeaderList, checksum_algorithm_name,
+    checksum_header_name, checksum_type_name, checksums_from_headers, encode_base64,
+    etag_from_headers, invalid_name_error, parse_checksum, parse_etag, parse_iso_date_ms,
+    parse_object_info, precondition_header, read_request_headers, validate_stored_headers,
 };
 use super::config::{
     ClientConfig, CompleteOptions, GetOptions, ListOptions, PutDestination, PutOptions,
 };
 use super::digest::{ChecksumVerifier, sha256_digest};
-use super::error::{Error, Failure, buffer_too_small, unexpected_response};
+use super::error::{Error, Failure, buffer_too_small_failure, unexpected_response};
 use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{
@@ -59,8 +59,8 @@ fn http_object_request(
         method,
         object_path(bucket, key).map_err(invalid_name_error)?,
     );
-    if let VersionSelector::Id(id) = selector {
-        request.query.push(("versionId", id.to_owned()));
+    if let VersionSelector::Id(version_id) = selector {
+        request.query.push(("versionId", version_id.to_owned()));
     }
     Ok(request)
 }
@@ -165,13 +165,14 @@ impl HttpClient {
         let response = self
             .send(http_read_request(Method::GET, bucket, key, options)?, false)
             .await?;
-        let (object, range) = parse_object_info(response.headers())?;
-        let body_len = usize::try_from(range.1 - range.0).map_err(|_| unexpected_response())?;
+        let (object, object_range) = parse_object_info(response.headers())?;
+        let body_len =
+            usize::try_from(object_range.1 - object_range.0).map_err(|_| unexpected_response())?;
         let buffer_bytes = destination.len();
-        let mut unfilled_buffer = destination
-            .get_mut(..body_len)
-            .ok_or_else(|| buffer_too_small(range.1 - range.0, buffer_bytes))?;
-        let is_whole_object = range == (0, object.size);
+        let mut unfilled_buffer = destination.get_mut(..body_len).ok_or_else(|| {
+            buffer_too_small_failure(object_range.1 - object_range.0, buffer_bytes)
+        })?;
+        let is_whole_object = object_range == (0, object.size);
         let mut verifier =
             ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_whole_object);
         let mut body = response.into_body();
@@ -199,7 +200,7 @@ impl HttpClient {
         }
         Ok(Got {
             object,
-            range,
+            range: object_range,
             bytes: body_len,
             served: http_transport_info(),
         })
@@ -235,10 +236,10 @@ impl HttpClient {
                 .retain(|(name, _)| name != CHECKSUM_MODE_HEADER);
             response = self.send(request, false).await;
         }
-        let (object, range) = parse_object_info(response?.headers())?;
+        let (object, object_range) = parse_object_info(response?.headers())?;
         Ok(Head {
             object,
-            range,
+            range: object_range,
             served: http_transport_info(),
         })
     }
@@ -260,7 +261,7 @@ impl HttpClient {
         } else if let Some(kind) = options.keep {
             request.headers.push((
                 "x-amz-sdk-checksum-algorithm".to_owned(),
-                checksum_name(kind).to_uppercase(),
+                checksum_algorithm_name(kind).to_uppercase(),
             ));
         }
         request.headers.extend(
@@ -389,7 +390,7 @@ impl HttpClient {
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let path = bucket_path(bucket).map_err(invalid_name_error)?;
-        let (mut cursor, mut remaining_keys) = (options.from.clone(), options.most);
+        let (mut cursor, mut remaining_entry_count) = (options.from.clone(), options.most);
         loop {
             let mut request = UnsignedRequest::new(Method::GET, path.clone());
             request.query = vec![
@@ -398,7 +399,7 @@ impl HttpClient {
             ];
             request.query.push((
                 "max-keys",
-                remaining_keys.min(LIST_PAGE_KEYS_MAX).to_string(),
+                remaining_entry_count.min(LIST_PAGE_KEYS_MAX).to_string(),
             ));
             request.query.push(("prefix", options.prefix.clone()));
             if !options.delimiter.is_empty() {
@@ -431,10 +432,10 @@ impl HttpClient {
             }
             entries.extend(page.prefixes.into_iter().map(Entry::CommonPrefix));
             entries.sort_by(|a, b| key_or_prefix(a).cmp(key_or_prefix(b)));
-            remaining_keys = remaining_keys.saturating_sub(entries.len() as u64);
+            remaining_entry_count = remaining_entry_count.saturating_sub(entries.len() as u64);
             on_page(entries);
             match page.next_token {
-                Some(token) if remaining_keys > 0 => cursor = From::Token(token),
+                Some(token) if remaining_entry_count > 0 => cursor = From::Token(token),
                 next_token => return Ok((next_token, http_transport_info())),
             }
         }
@@ -453,7 +454,7 @@ impl HttpClient {
         if let Some((kind, is_full_object)) = checksum_kind_and_type {
             request.headers.push((
                 "x-amz-checksum-algorithm".to_owned(),
-                checksum_name(kind).to_uppercase(),
+                checksum_algorithm_name(kind).to_uppercase(),
             ));
             request.headers.push((
                 "x-amz-checksum-type".to_owned(),
@@ -495,7 +496,7 @@ impl HttpClient {
                 .map(|size| ("x-amz-mp-object-size".to_owned(), size.to_string())),
         );
         request.headers = headers;
-        let body = xml::complete_upload_body(parts);
+        let body = xml::build_complete_upload_body(parts);
         request.body_sha256 = Some(sha256_digest(body.as_bytes()).await);
         request.body = Body::from(Bytes::from(body));
         let response = self.send(request, true).await?;
@@ -515,11 +516,11 @@ impl HttpClient {
             .and_then(parse_etag)
             .ok_or_else(|| Failure::connection_broken(true))?;
         let find_checksum = |kind: ChecksumKind| {
-            let text = element_text(
+            let checksum_text = element_text(
                 &text,
-                &format!("Checksum{}", checksum_name(kind).to_uppercase()),
+                &format!("Checksum{}", checksum_algorithm_name(kind).to_uppercase()),
             )?;
-            parse_checksum(kind, &text)
+            parse_checksum(kind, &checksum_text)
         };
         let completed_upload = Completed {
             etag,

@@ -56,17 +56,17 @@ pub(super) enum RequestEvent {
     /// gateway memory that the client must write it to.
     ChunkDestination(u32, Remote),
     /// The next entries of an object listing.
-    Entries(Vec<Entry>),
+    ObjectEntries(Vec<Entry>),
     /// The next entries of a version listing.
-    Versions(Vec<VersionEntry>),
+    VersionEntries(Vec<VersionEntry>),
     /// The results of the next items of a batch.
     ItemResults(Vec<ItemResult>),
     /// The gateway has assigned these chunks of a read to storage nodes, which will write them
     /// straight to the client (a direct read). The client must reply with a grant for each chunk.
-    Assigned(Vec<Chunk>),
+    ChunksAssigned(Vec<Chunk>),
     /// In a direct read, consecutive chunks have been written to the client's buffer. Holds the
     /// first chunk's offset, and each chunk's digest.
-    Delivered(u64, Vec<[u8; 32]>),
+    ChunksDelivered(u64, Vec<[u8; 32]>),
     /// The final response, with the request's grants.
     Reply(Box<Reply>),
     /// The connection died, so no response will come. Returns the request's grants to the caller.
@@ -151,7 +151,7 @@ pub(super) struct LinkCore {
 
 #[derive(Default)]
 pub(super) struct LinkState {
-    pub(super) pending_by_id: HashMap<u32, PendingRequest>,
+    pub(super) pending_requests: HashMap<u32, PendingRequest>,
     pub(super) free_slots: Vec<RequestSlot>,
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
@@ -190,7 +190,7 @@ impl Drop for Link {
         let pending_requests = {
             let mut state = self.core.lock_state();
             state.is_dead = true;
-            std::mem::take(&mut state.pending_by_id)
+            std::mem::take(&mut state.pending_requests)
         };
         // Drop the grants only after closing the connection, so that the gateway never accesses
         // memory whose grant is revoked.
@@ -231,8 +231,8 @@ impl Link {
             timeout: config.connect_deadline,
         };
         let connection = domain.connect(endpoint, options).await?;
-        let peer_greeting = Greeting::decode(connection.peer_private_data());
-        let peer_greeting = peer_greeting.map_err(|_| {
+        let gateway_greeting = Greeting::decode(connection.peer_private_data());
+        let gateway_greeting = gateway_greeting.map_err(|_| {
             Error::Untrusted("it is not a gateway, or uses another protocol version")
         })?;
         let days_since_epoch = SystemTime::now()
@@ -244,11 +244,11 @@ impl Link {
         let signing_key = SigningKey::derive_for_s3(&config.secret_key, &date, &config.region);
         let access_key = format_access_key(&config.access_key, config.session_token.as_deref());
         let credential_scope = (access_key.as_str(), date.as_str(), config.region.as_str());
-        let transport_binding = encryption::transport_binding(&connection, &peer_greeting)?;
+        let transport_binding = encryption::transport_binding(&connection, &gateway_greeting)?;
         let secrets = LoginSecrets::new(
             signing_key,
             &client_greeting,
-            &peer_greeting,
+            &gateway_greeting,
             transport_binding,
             credential_scope,
         );
@@ -265,8 +265,8 @@ impl Link {
                 .await
                 .map_err(to_broken_error)?,
         );
-        let message = receive_message(&connection).await?;
-        match LoginResponse::from_bytes(&message) {
+        let login_response_bytes = receive_message(&connection).await?;
+        match LoginResponse::from_bytes(&login_response_bytes) {
             Ok(LoginResponse::Accepted(proof)) if secrets.verify_gateway_proof(proof) => {}
             Ok(LoginResponse::Accepted(_)) => {
                 return Err(Error::Untrusted(
@@ -276,8 +276,8 @@ impl Link {
             Ok(LoginResponse::Rejected(error)) => return Err(Error::Refused(error)),
             Err(_) => return Err(Error::Untrusted("its login response is malformed")),
         }
-        let keys = secrets.session_keys();
-        let mut frame_verifier = FrameVerifier::new(keys.to_client);
+        let session_keys = secrets.session_keys();
+        let mut frame_verifier = FrameVerifier::new(session_keys.to_client);
         let mut message =
             verify_and_decode_frame(&mut frame_verifier, &receive_message(&connection).await?)?;
         let mut node_links = None;
@@ -293,14 +293,14 @@ impl Link {
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
         let customer_key = encryption::customer_key_to_send(&connection, config)?;
-        let digest_kind = if peer_greeting.accepts_crc64() {
+        let digest_kind = if gateway_greeting.accepts_crc64() {
             DigestKind::Crc64
         } else {
             DigestKind::Blake3
         };
         Ok(Self::start(
             connection,
-            (FrameSigner::new(keys.to_gateway), frame_verifier),
+            (FrameSigner::new(session_keys.to_gateway), frame_verifier),
             welcome,
             customer_key,
             digest_kind,
@@ -369,11 +369,11 @@ impl Link {
         };
         let request_id = loop {
             state.last_request_id = state.last_request_id.wrapping_add(1);
-            if !state.pending_by_id.contains_key(&state.last_request_id) {
+            if !state.pending_requests.contains_key(&state.last_request_id) {
                 break state.last_request_id;
             }
         };
-        state.pending_by_id.insert(
+        state.pending_requests.insert(
             request_id,
             PendingRequest {
                 event_tx,
@@ -400,10 +400,10 @@ impl Link {
         })
     }
 
-    async fn send(&self, message: &ToGateway) -> Result<(), OperationError> {
-        let message = message.to_bytes();
+    async fn sign_and_send(&self, message: &ToGateway) -> Result<(), OperationError> {
+        let message_bytes = message.to_bytes();
         let mut frame_signer = self.frame_signer.lock().await;
-        let frame = build_signed_frame(&frame_signer, &message)?;
+        let frame = build_signed_frame(&frame_signer, &message_bytes)?;
         self.core.connection.post_send(frame).await?;
         frame_signer.advance_sequence();
         Ok(())
@@ -411,16 +411,16 @@ impl Link {
 
     async fn write_then_send(
         &self,
-        source: Frozen,
+        data_to_write: Frozen,
         remote_region: Remote,
         message: &ToGateway,
     ) -> Result<(), OperationError> {
-        let message = message.to_bytes();
+        let message_bytes = message.to_bytes();
         let mut frame_signer = self.frame_signer.lock().await;
-        let frame = build_signed_frame(&frame_signer, &message)?;
+        let frame = build_signed_frame(&frame_signer, &message_bytes)?;
         self.core
             .connection
-            .post_write_then_send(source, remote_region, frame)
+            .post_write_then_send(data_to_write, remote_region, frame)
             .await?;
         frame_signer.advance_sequence();
         Ok(())

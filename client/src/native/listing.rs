@@ -17,7 +17,7 @@ impl Client {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let attempt_once = |route| async move {
             let mut entries = Vec::new();
-            let on_entries = &mut |batch: Vec<Entry>| entries.extend(batch);
+            let on_entries = &mut |entry_batch: Vec<Entry>| entries.extend(entry_batch);
             let (next_token, transport_info) = match route {
                 Route::Http(http) => http.list(bucket, options, on_entries).await?,
                 Route::Rdma(link) => {
@@ -74,7 +74,7 @@ impl Client {
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let on_event = &mut |event| match event {
-            RequestEvent::Entries(entries) => {
+            RequestEvent::ObjectEntries(entries) => {
                 let entry_count = entries.len();
                 on_entries(entries);
                 Some(entry_count)
@@ -106,15 +106,15 @@ impl Client {
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        let (mut entry_count, mut unacknowledged_message_count) = (0, 0);
+        let (mut received_entry_count, mut unacknowledged_message_count) = (0, 0);
         loop {
             match call.next_event(self.config().answer_deadline).await {
-                event @ (RequestEvent::Entries(_) | RequestEvent::Versions(_)) => {
-                    entry_count += on_event(event).ok_or_else(unexpected_response)? as u64;
+                event @ (RequestEvent::ObjectEntries(_) | RequestEvent::VersionEntries(_)) => {
+                    received_entry_count += on_event(event).ok_or_else(unexpected_response)? as u64;
                     unacknowledged_message_count += 1;
                     if unacknowledged_message_count == LIST_WINDOW_MAX / 2 {
                         let credit_message = ToGateway::MoreEntries {
-                            id: call.request_id,
+                            request_id: call.request_id,
                             message_count: unacknowledged_message_count,
                         };
                         call.send_followup(&credit_message)
@@ -130,9 +130,11 @@ impl Client {
                     };
                     return match reply.result? {
                         Response::Listed {
-                            entries: reported_count,
-                            continuation_token: next_token,
-                        } if reported_count == entry_count => Ok((next_token, transport_info)),
+                            entries: reported_entry_count,
+                            continuation_token,
+                        } if reported_entry_count == received_entry_count => {
+                            Ok((continuation_token, transport_info))
+                        }
                         _ => Err(unexpected_response()),
                     };
                 }

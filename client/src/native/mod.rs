@@ -105,13 +105,13 @@ impl Client {
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
         config.endpoints = sort_nearest_first(config.endpoints);
-        let mut providers: Vec<Provider> = Vec::new();
+        let mut transport_providers: Vec<Provider> = Vec::new();
         for provider in config.endpoints.iter().map(Endpoint::provider) {
-            if provider.check_available().is_ok() && !providers.contains(&provider) {
-                providers.push(provider);
+            if provider.check_available().is_ok() && !transport_providers.contains(&provider) {
+                transport_providers.push(provider);
             }
         }
-        if providers.is_empty()
+        if transport_providers.is_empty()
             && config.fallback_http.is_none()
             && let Some(endpoint) = config.endpoints.first()
         {
@@ -121,16 +121,20 @@ impl Client {
                 .check_available()
                 .map_err(config_error)?;
         }
-        if providers.is_empty()
-            || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
+        if transport_providers.is_empty()
+            || (config.fallback_http.is_some() && !transport_providers.contains(&Provider::Tcp))
         {
             // The buffer pool belongs to the RDMA `Domain`, and a domain cannot be opened without a
             // working transport. TCP always works, so add it, even if all calls will go over HTTP.
-            providers.push(Provider::Tcp);
+            transport_providers.push(Provider::Tcp);
         }
         let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let mut domain_config =
-            DomainConfig::with_providers(providers, "client", handshake_key, config.pool_bytes);
+        let mut domain_config = DomainConfig::with_providers(
+            transport_providers,
+            "client",
+            handshake_key,
+            config.pool_bytes,
+        );
         domain_config.tunables = config.tunables.clone();
         (
             domain_config.encryption,

@@ -54,7 +54,7 @@ struct NodeState {
     connect_attempt: Option<(Instant, watch::Receiver<()>)>,
     /// Set after a failure. Holds the current backoff delay, and the time at which the next attempt
     /// is allowed.
-    backoff: Option<(Duration, Instant)>,
+    backoff_and_retry_time: Option<(Duration, Instant)>,
 }
 
 impl NodeState {
@@ -72,10 +72,10 @@ impl NodeState {
 }
 
 impl NodeLinks {
-    pub(super) fn new(domain: Domain, offer: DirectReadOffer) -> Arc<Self> {
+    pub(super) fn new(domain: Domain, direct_read_offer: DirectReadOffer) -> Arc<Self> {
         Arc::new(Self {
             domain,
-            direct_read_offer: offer,
+            direct_read_offer,
             state: Mutex::default(),
         })
     }
@@ -96,7 +96,7 @@ impl NodeLinks {
     pub(super) fn set_endpoints(&self, node_id: NodeId, endpoints: Vec<String>) {
         let mut state = self.lock_state();
         let node = state.nodes.entry(node_id).or_default();
-        (node.endpoints, node.backoff) = (endpoints, None);
+        (node.endpoints, node.backoff_and_retry_time) = (endpoints, None);
     }
 
     pub(super) fn get(&self, node_id: NodeId) -> Option<NodeLink> {
@@ -131,7 +131,11 @@ impl NodeLinks {
         let mut state = self.lock_state();
         let node = state.nodes.get_mut(&node_id)?;
         let now = Instant::now();
-        if node.live_link().is_some() || node.backoff.is_some_and(|(_, retry_at)| now < retry_at) {
+        if node.live_link().is_some()
+            || node
+                .backoff_and_retry_time
+                .is_some_and(|(_, retry_at)| now < retry_at)
+        {
             return None;
         }
         if node.running_attempt().is_none() {
@@ -148,7 +152,7 @@ impl NodeLinks {
         }
         node.connect_attempt
             .clone()
-            .filter(|_| node.backoff.is_none())
+            .filter(|_| node.backoff_and_retry_time.is_none())
     }
 
     async fn connect_to_node(&self, node_id: NodeId, endpoints: &[String]) -> Option<NodeLink> {
@@ -187,7 +191,7 @@ impl NodeLinks {
     fn record_link(&self, node_id: NodeId, link: NodeLink) {
         let mut state = self.lock_state();
         if let Some(node) = state.nodes.get_mut(&node_id) {
-            (node.link, node.backoff) = (Some(link), None);
+            (node.link, node.backoff_and_retry_time) = (Some(link), None);
             state.direct_reads_suspended_until = None;
         }
     }
@@ -198,18 +202,20 @@ impl NodeLinks {
         let Some(node) = state.nodes.get_mut(&node_id) else {
             return;
         };
-        let delay = node.backoff.map_or(BACKOFF_RANGE.0, |(delay, _)| {
-            (2 * delay).min(BACKOFF_RANGE.1)
-        });
+        let delay = node
+            .backoff_and_retry_time
+            .map_or(BACKOFF_RANGE.0, |(delay, _)| {
+                (2 * delay).min(BACKOFF_RANGE.1)
+            });
         let retry_at = Instant::now() + delay.scaled();
-        (node.link, node.backoff) = (None, Some((delay, retry_at)));
+        (node.link, node.backoff_and_retry_time) = (None, Some((delay, retry_at)));
         if state.nodes.values().all(|node| node.live_link().is_none()) {
             state.direct_reads_suspended_until = Some(retry_at);
         }
     }
 
     /// Closes all connections, at the end of the session.
-    pub(super) fn close(&self) {
+    pub(super) fn close_all(&self) {
         self.lock_state().nodes.clear();
     }
 

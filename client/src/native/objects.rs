@@ -50,9 +50,9 @@ impl Client {
     ) -> (Option<Buffer>, Result<Got, Error>) {
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let is_caller_memory = destination.is_externally_owned();
-        let mut buffer = Some(destination);
+        let mut reclaimed_buffer = Some(destination);
         loop {
-            let Some(destination) = buffer.take() else {
+            let Some(destination) = reclaimed_buffer.take() else {
                 return (None, Err(Error::Broken));
             };
             let (returned_buffer, result) = match self.choose_route().await {
@@ -63,15 +63,18 @@ impl Client {
                 Ok(Route::Http(http)) => http.get(bucket, key, destination, options).await,
                 Err(failure) => (Some(destination), Err(failure)),
             };
-            buffer = returned_buffer;
+            reclaimed_buffer = returned_buffer;
             match result.and_then(|result| result.check_range(options)) {
                 Ok(result) => {
                     self.record_transfer_if_copied(is_caller_memory, &result.served, result.bytes);
-                    return (buffer, Ok(result));
+                    return (reclaimed_buffer, Ok(result));
                 }
                 Err(failure) => {
                     if let Err(error) = retry_state.wait_for_retry(failure).await {
-                        return (buffer, Err(translate_unsupported_error(bucket, error)));
+                        return (
+                            reclaimed_buffer,
+                            Err(translate_unsupported_error(bucket, error)),
+                        );
                     }
                 }
             }
@@ -88,7 +91,7 @@ impl Client {
     ) -> (Option<Buffer>, Result<Got, Failure>) {
         if destination.len() > GRANT_BYTES_MAX {
             return self
-                .get_by_ranges(link, (bucket, key), destination, options, GRANT_BYTES_MAX)
+                .get_in_chunks(link, (bucket, key), destination, options, GRANT_BYTES_MAX)
                 .await;
         }
         let full_range = 0..destination.len();
@@ -249,8 +252,11 @@ impl Client {
                         .0
                     {
                         Response::Deleted => Ok(Deleted::default()),
-                        Response::VersionDeleted { version, is_marker } => Ok(Deleted {
-                            version_id: version,
+                        Response::VersionDeleted {
+                            version: version_id,
+                            is_marker,
+                        } => Ok(Deleted {
+                            version_id,
                             is_marker,
                         }),
                         _ => Err(unexpected_response()),
@@ -324,30 +330,33 @@ pub(super) fn parse_read_response(
     ))
 }
 
-pub(super) async fn verify_read(
+pub(super) async fn verify_gateway_read(
     response: Response,
     buffer: &[u8],
     transport_info: Served,
     digest_kind: DigestKind,
 ) -> Result<Got, Failure> {
-    let (result, digest) = parse_read_response(response, buffer.len(), transport_info)?;
+    let (result, expected_digest) = parse_read_response(response, buffer.len(), transport_info)?;
     let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
-    if digest_kind.digest(data).await == digest {
+    if digest_kind.digest(data).await == expected_digest {
         Ok(result)
     } else {
         Err(Failure::not_applied(Error::Corrupt))
     }
 }
 
-/// Like [`verify_read`], but the data may have come directly from the storage nodes.
+/// Like [`verify_gateway_read`], but the data may have come directly from the storage nodes.
 async fn verify_direct_or_gateway_read(
     link: &Link,
     read_response: ReadResponse,
     buffer: &[u8],
 ) -> Result<Got, Failure> {
-    let (result, digest) =
+    let (result, expected_digest) =
         parse_read_response(read_response.response, buffer.len(), read_response.served)?;
     let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
-    read_response.verifier.verify(link, data, digest).await?;
+    read_response
+        .verifier
+        .verify(link, data, expected_digest)
+        .await?;
     Ok(result)
 }

@@ -109,7 +109,7 @@ impl Client {
                         link,
                         put_call,
                         body,
-                        digest,
+                        body_digest: digest,
                     }
                     .run()
                     .await
@@ -154,17 +154,17 @@ impl PutCall<'_> {
     pub(super) fn build_content(
         &self,
         body_len: usize,
-        digest: [u8; 32],
-        mode: TransferMode,
+        body_digest: [u8; 32],
+        transfer_mode: TransferMode,
     ) -> Content {
         let options = self.options;
         Content {
             size: body_len as u64,
-            digest,
+            digest: body_digest,
             md5: options.md5,
             checksum: options.checksum.clone(),
             checksum_kind: options.keep,
-            mode,
+            mode: transfer_mode,
         }
     }
 
@@ -172,10 +172,13 @@ impl PutCall<'_> {
     pub(super) fn build_request(
         &self,
         body_len: usize,
-        digest: [u8; 32],
-        mode: TransferMode,
+        body_digest: [u8; 32],
+        transfer_mode: TransferMode,
     ) -> Request {
-        let (options, content) = (self.options, self.build_content(body_len, digest, mode));
+        let (options, content) = (
+            self.options,
+            self.build_content(body_len, body_digest, transfer_mode),
+        );
         let operation = match self.object_or_part {
             PutDestination::Object => Operation::Put {
                 headers: options.headers.clone(),
@@ -198,26 +201,26 @@ struct PutAttempt<'a> {
     link: Arc<Link>,
     put_call: PutCall<'a>,
     body: &'a Frozen,
-    digest: [u8; 32],
+    body_digest: [u8; 32],
 }
 
 impl PutAttempt<'_> {
     async fn run(self) -> Result<StoredWithVersionId, Failure> {
-        let mode = self.put_call.options.mode;
-        if mode != PutMode::Pull
+        let put_mode = self.put_call.options.mode;
+        if put_mode != PutMode::Pull
             && let Some(stored_version) = self.try_send_inline().await?
         {
             return Ok(stored_version);
         }
-        match mode {
+        match put_mode {
             PutMode::Push => self.send_in_push_mode().await,
             PutMode::Auto | PutMode::Pull => self.send_in_pull_mode().await,
         }
     }
 
-    fn build_request(&self, mode: TransferMode) -> Request {
+    fn build_request(&self, transfer_mode: TransferMode) -> Request {
         self.put_call
-            .build_request(self.body.len(), self.digest, mode)
+            .build_request(self.body.len(), self.body_digest, transfer_mode)
     }
 
     /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
@@ -294,23 +297,25 @@ impl PutAttempt<'_> {
                 RequestEvent::ChunkDestination(chunk_index, gateway_buffer) => {
                     let chunk_len =
                         (gateway_buffer.bytes as usize).min(self.body.len() - written_bytes);
-                    let source = self.body.slice(written_bytes..written_bytes + chunk_len);
-                    let destination = gateway_buffer.subrange(0, chunk_len as u32);
-                    let (Some(source), Some(destination)) = (source, destination) else {
+                    let chunk_data = self.body.slice(written_bytes..written_bytes + chunk_len);
+                    let remote_range = gateway_buffer.subrange(0, chunk_len as u32);
+                    let (Some(chunk_data), Some(remote_range)) = (chunk_data, remote_range) else {
                         return Err(unexpected_response());
                     };
                     let buffer_timeout = self.client.config().answer_deadline.scaled();
                     let sendable_result = timeout(
                         buffer_timeout,
-                        self.client.ensure_sendable(&self.link, source),
+                        self.client.copy_unless_sendable(&self.link, chunk_data),
                     )
                     .await;
-                    let source =
+                    let sendable_chunk =
                         sendable_result.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
                     written_bytes += chunk_len;
                     // The gateway commits nothing until it has the last byte, so the outcome is
                     // unknown only if the last chunk may have arrived.
-                    let write_result = call.write_chunk(source, destination, chunk_index).await;
+                    let write_result = call
+                        .write_chunk(sendable_chunk, remote_range, chunk_index)
+                        .await;
                     write_result.map_err(|_| {
                         Failure::connection_broken(written_bytes == self.body.len())
                     })?;

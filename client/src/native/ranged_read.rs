@@ -2,7 +2,7 @@
 //! they all read the same version. If the object changes, the whole read is retried.
 
 use super::config::GetOptions;
-use super::error::{Error, Failure, buffer_too_small, unexpected_response};
+use super::error::{Error, Failure, buffer_too_small_failure, unexpected_response};
 use super::link::Link;
 use super::results::{Got, Head};
 use super::{Buffer, Client};
@@ -13,7 +13,7 @@ use tenfour_types::native::{Conditions, Range, Tag};
 /// A read that is split into several GETs. An initial HEAD supplies the object's metadata and the
 /// byte range to read. Every GET requires the ETag from that HEAD.
 pub(super) struct SplitRead {
-    head: Head,
+    head_response: Head,
     total_bytes: usize,
 }
 
@@ -33,16 +33,17 @@ impl SplitRead {
         )
     }
 
-    /// Plans the read of the version and range that `head` describes. Fails if the range does not
+    /// Plans the read of the version and range that `head_response` describes. Fails if the range does not
     /// fit in `buffer_bytes` bytes.
-    pub(super) fn from_head(head: Head, buffer_bytes: usize) -> Result<Self, Failure> {
-        let range_len = head.range.1.saturating_sub(head.range.0);
+    pub(super) fn from_head(head_response: Head, buffer_bytes: usize) -> Result<Self, Failure> {
+        let range_len = head_response.range.1.saturating_sub(head_response.range.0);
         let total_bytes = usize::try_from(range_len)
             .ok()
             .filter(|bytes| *bytes <= buffer_bytes);
         Ok(Self {
-            head,
-            total_bytes: total_bytes.ok_or_else(|| buffer_too_small(range_len, buffer_bytes))?,
+            head_response,
+            total_bytes: total_bytes
+                .ok_or_else(|| buffer_too_small_failure(range_len, buffer_bytes))?,
         })
     }
 
@@ -57,15 +58,18 @@ impl SplitRead {
             .map(move |start| start..total_bytes.min(start + max_chunk_bytes))
     }
 
-    fn range_in_object(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
-        let start = self.head.range.0;
-        (start + chunk.start as u64, start + chunk.end as u64)
+    fn range_in_object(&self, chunk_range: &ops::Range<usize>) -> (u64, u64) {
+        let start = self.head_response.range.0;
+        (
+            start + chunk_range.start as u64,
+            start + chunk_range.end as u64,
+        )
     }
 
-    /// Returns the options for a GET of `chunk` that fails if the object's ETag has changed.
-    pub(super) fn chunk_options(&self, chunk: &ops::Range<usize>) -> GetOptions {
-        let (start, end) = self.range_in_object(chunk);
-        let if_match = Some(Tag::OneOf(vec![self.head.object.etag]));
+    /// Returns the options for a GET of `chunk_range` that fails if the object's ETag has changed.
+    pub(super) fn chunk_options(&self, chunk_range: &ops::Range<usize>) -> GetOptions {
+        let (start, end) = self.range_in_object(chunk_range);
+        let if_match = Some(Tag::OneOf(vec![self.head_response.object.etag]));
         let conditions = Conditions {
             matches: if_match,
             ..Conditions::default()
@@ -80,11 +84,11 @@ impl SplitRead {
     /// Checks that a chunk's GET succeeded and returned the requested range.
     pub(super) fn check_chunk(
         &self,
-        chunk: &ops::Range<usize>,
+        chunk_range: &ops::Range<usize>,
         result: Result<Got, Failure>,
     ) -> Result<(), Failure> {
         match result {
-            Ok(result) if result.range == self.range_in_object(chunk) => Ok(()),
+            Ok(result) if result.range == self.range_in_object(chunk_range) => Ok(()),
             Ok(_) => Err(unexpected_response()),
             // The object was replaced during the read. Report a retryable failure, so that the
             // whole read restarts.
@@ -102,7 +106,7 @@ impl SplitRead {
             object,
             range,
             served,
-        } = self.head;
+        } = self.head_response;
         Got {
             object,
             range,
@@ -115,7 +119,7 @@ impl SplitRead {
 impl Client {
     /// Reads an object that is too large for one GET, in chunks of at most `max_chunk_bytes`. Each
     /// chunk goes directly into its place in `destination`.
-    pub(super) async fn get_by_ranges(
+    pub(super) async fn get_in_chunks(
         &self,
         link: &Arc<Link>,
         bucket_and_key: (&str, &str),
@@ -136,16 +140,21 @@ impl Client {
             Err(failure) => return (Some(destination), Err(failure)),
         };
         let mut buffer = Some(destination);
-        for chunk in split_read.chunk_ranges(max_chunk_bytes) {
+        for chunk_range in split_read.chunk_ranges(max_chunk_bytes) {
             let Some(destination) = buffer.take() else {
                 return (None, Err(unexpected_response()));
             };
-            let options = split_read.chunk_options(&chunk);
+            let chunk_options = split_read.chunk_options(&chunk_range);
             let (returned_buffer, result) = self
-                .get_into_buffer_range(link, bucket_and_key, (destination, chunk.clone()), &options)
+                .get_into_buffer_range(
+                    link,
+                    bucket_and_key,
+                    (destination, chunk_range.clone()),
+                    &chunk_options,
+                )
                 .await;
             buffer = returned_buffer;
-            if let Err(failure) = split_read.check_chunk(&chunk, result) {
+            if let Err(failure) = split_read.check_chunk(&chunk_range, result) {
                 return (buffer, Err(failure));
             }
         }

@@ -106,12 +106,12 @@ pub struct Listed {
 impl Got {
     /// Fails unless the returned range is the one that was requested.
     pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, Failure> {
-        let size = self.object.size;
-        let whole_object = (0, size);
+        let object_size = self.object.size;
+        let whole_object = (0, object_size);
         let requested_range = match options.range {
             Range::All => whole_object,
-            Range::From(start, end) => (start, end.unwrap_or(size).min(size)),
-            Range::Last(suffix_len) => (size.saturating_sub(suffix_len), size),
+            Range::From(start, end) => (start, end.unwrap_or(object_size).min(object_size)),
+            Range::Last(suffix_len) => (object_size.saturating_sub(suffix_len), object_size),
             Range::Part(_) => self.range,
         };
         // If the `If-Range` condition does not match, the server returns the whole object.

@@ -104,7 +104,7 @@ impl RetryState {
     /// Backs off before the next attempt, or returns the final error if the call must not be
     /// retried.
     pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
-        let is_within_timeout = self
+        let is_within_retry_timeout = self
             .first_failure_time
             .is_some_and(|first_failure_time| first_failure_time.elapsed() < self.retry_timeout);
         self.first_failure_time.get_or_insert_with(Instant::now);
@@ -112,10 +112,11 @@ impl RetryState {
         // not count against the attempt limit. Corrupt data does not suggest a restart, so that
         // failure always counts.
         self.attempts_left -=
-            u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
-        let may_have_applied = failure.may_have_applied && self.safety != RetrySafety::ReadOnly;
-        self.may_have_applied |= may_have_applied;
-        let is_unsafe_to_retry = may_have_applied && self.safety == RetrySafety::Unsafe;
+            u32::from(!is_within_retry_timeout || matches!(failure.error, Error::Corrupt));
+        let attempt_may_have_applied =
+            failure.may_have_applied && self.safety != RetrySafety::ReadOnly;
+        self.may_have_applied |= attempt_may_have_applied;
+        let is_unsafe_to_retry = attempt_may_have_applied && self.safety == RetrySafety::Unsafe;
         if self.attempts_left == 0 || is_unsafe_to_retry || !failure.error.is_retryable() {
             self.last_error_code = failure.error.code().map(str::to_owned);
             return Err(if self.may_have_applied {

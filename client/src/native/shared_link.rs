@@ -46,7 +46,7 @@ pub(super) struct SharedLink {
     pub(super) replacement_time: Option<Instant>,
     /// Index of the endpoint to try first. Normally this is the last endpoint that accepted a
     /// connection. A failover advances it to the next one.
-    endpoint_index: usize,
+    first_endpoint_index: usize,
     pending_connect: Option<PendingConnect>,
     /// Whether any gateway has ever accepted a connection.
     has_connected: bool,
@@ -55,7 +55,7 @@ pub(super) struct SharedLink {
     /// Time of the last connection attempt, if that attempt failed.
     last_connect_failure_time: Option<Instant>,
     /// All connections that may still be open and hold registered memory, including replaced ones.
-    connections: Vec<Weak<LinkCore>>,
+    all_link_cores: Vec<Weak<LinkCore>>,
 }
 
 /// A connection attempt in progress.
@@ -75,7 +75,7 @@ impl PendingConnect {
 }
 
 impl SharedLink {
-    /// Returns the endpoints to try, with their indexes, starting at `endpoint_index`.
+    /// Returns the endpoints to try, with their indexes, starting at `first_endpoint_index`.
     ///
     /// If the current connection still works and is being replaced only because of its age, returns
     /// only that connection's endpoint. The client does not move to another gateway, even if this
@@ -92,7 +92,7 @@ impl SharedLink {
             .cloned()
             .enumerate()
             .cycle()
-            .skip(self.endpoint_index)
+            .skip(self.first_endpoint_index)
             .take(endpoint_count)
             .collect()
     }
@@ -100,12 +100,13 @@ impl SharedLink {
     /// Switches to the next gateway if the current one keeps returning `ServiceUnavailable`.
     /// Switching is rate-limited, because the cause may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoint_count: usize) {
-        let failing_since = self
+        let unavailable_since = self
             .current_link
             .as_ref()
             .and_then(|link| link.core.lock_state().unavailable_since);
-        let is_unhealthy = failing_since
-            .is_some_and(|failing_since| failing_since.elapsed() >= FALLBACK_TIMEOUT.scaled());
+        let is_unhealthy = unavailable_since.is_some_and(|unavailable_since| {
+            unavailable_since.elapsed() >= FALLBACK_TIMEOUT.scaled()
+        });
         if is_unhealthy
             && endpoint_count > 1
             && self
@@ -113,7 +114,7 @@ impl SharedLink {
                 .is_none_or(|time| time.elapsed() >= RECONNECT_INTERVAL)
         {
             (self.current_link, self.last_failover_time) = (None, Some(Instant::now()));
-            self.endpoint_index = (self.endpoint_index + 1) % endpoint_count;
+            self.first_endpoint_index = (self.first_endpoint_index + 1) % endpoint_count;
         }
     }
 
@@ -121,11 +122,11 @@ impl SharedLink {
         self.pending_connect = None;
         match result {
             Ok((link, endpoint_index)) => {
-                self.connections.retain(|core| core.strong_count() > 0);
-                self.connections.push(Arc::downgrade(&link.core));
+                self.all_link_cores.retain(|core| core.strong_count() > 0);
+                self.all_link_cores.push(Arc::downgrade(&link.core));
                 (
                     self.current_link,
-                    self.endpoint_index,
+                    self.first_endpoint_index,
                     self.last_connect_failure_time,
                 ) = (Some(link.clone()), *endpoint_index, None);
                 (self.replacement_time, self.has_connected) =
@@ -154,7 +155,7 @@ impl ClientInner {
         };
         shared_link.pending_connect = Some(pending_connect.clone());
         let endpoints = shared_link.endpoints_to_try(&self.config.endpoints);
-        let (domain, config, inner) = (
+        let (domain, config, weak_inner) = (
             self.domain.clone(),
             self.config.clone(),
             Arc::downgrade(self),
@@ -164,7 +165,7 @@ impl ClientInner {
                 result = connect_to_first_available(&domain, &config, endpoints) => result,
                 () = result_sender.closed() => return,
             };
-            if let Some(inner) = inner.upgrade() {
+            if let Some(inner) = weak_inner.upgrade() {
                 inner.lock_shared_link().record_connect_result(&result);
             }
             // Sending fails if no caller is waiting any more, which is harmless.
@@ -178,19 +179,19 @@ impl Client {
     /// Closes the connection, and any replaced connections that are still in use. Calls in flight
     /// fail; later calls reconnect.
     pub async fn disconnect(&self) {
-        let (link, connections) = {
+        let (current_link, link_cores) = {
             let mut shared_link = self.inner.lock_shared_link();
             (
                 shared_link.current_link.take(),
-                std::mem::take(&mut shared_link.connections),
+                std::mem::take(&mut shared_link.all_link_cores),
             )
         };
-        let open_connections = connections.iter().filter_map(Weak::upgrade);
+        let open_connections = link_cores.iter().filter_map(Weak::upgrade);
         let close_tasks: JoinSet<()> = open_connections
             .map(|core| async move { core.connection.close().await })
             .collect();
         close_tasks.join_all().await;
-        drop(link);
+        drop(current_link);
     }
 
     /// Returns the file descriptors by which gateways detect that this process has exited. A forked
@@ -201,7 +202,7 @@ impl Client {
         let Ok(shared_link) = self.inner.shared_link.try_lock() else {
             return Vec::new();
         };
-        let open_connections = shared_link.connections.iter().filter_map(Weak::upgrade);
+        let open_connections = shared_link.all_link_cores.iter().filter_map(Weak::upgrade);
         open_connections
             .flat_map(|core| {
                 let mut liveness_fds = vec![core.connection.liveness_fd().as_raw_fd()];
@@ -237,14 +238,14 @@ impl Client {
         max_wait: Duration,
     ) -> Result<Route<'_>, Failure> {
         let ClientInner { config, http, .. } = &*self.inner;
-        let (connect_attempt, fallback, max_wait) = {
+        let (connect_attempt, fallback_route, max_wait) = {
             let mut shared_link = self.inner.lock_shared_link();
             drop(shared_link.current_link.take_if(|link| !link.is_usable()));
             shared_link.fail_over_if_unhealthy(config.endpoints.len());
             let is_due_for_replacement = shared_link
                 .replacement_time
                 .is_some_and(|time| time <= Instant::now());
-            let fallback = match shared_link.current_link.clone() {
+            let fallback_route = match shared_link.current_link.clone() {
                 Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
@@ -258,11 +259,13 @@ impl Client {
                 .pending_connect
                 .clone()
                 .filter(|attempt| attempt.result_receiver.has_changed().is_ok());
-            match (pending_connect, fallback) {
-                (None, Some(fallback)) if is_reconnect_throttled || config.endpoints.is_empty() => {
-                    return Ok(fallback);
+            match (pending_connect, fallback_route) {
+                (None, Some(fallback_route))
+                    if is_reconnect_throttled || config.endpoints.is_empty() =>
+                {
+                    return Ok(fallback_route);
                 }
-                (pending_connect, fallback) => {
+                (pending_connect, fallback_route) => {
                     let max_wait = if shared_link.last_connect_failure_time.is_some() {
                         Duration::ZERO
                     } else {
@@ -270,24 +273,24 @@ impl Client {
                     };
                     (
                         pending_connect.unwrap_or_else(|| self.inner.connect(&mut shared_link)),
-                        fallback,
+                        fallback_route,
                         max_wait,
                     )
                 }
             }
         };
-        let max_wait = max_wait.saturating_sub(connect_attempt.started_at.elapsed());
-        let Some(fallback) = fallback else {
+        let remaining_wait = max_wait.saturating_sub(connect_attempt.started_at.elapsed());
+        let Some(fallback_route) = fallback_route else {
             return connect_attempt
                 .wait()
                 .await
                 .map(Route::Rdma)
                 .map_err(Failure::not_applied);
         };
-        match timeout(max_wait, connect_attempt.wait()).await {
+        match timeout(remaining_wait, connect_attempt.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
             Ok(Err(error)) if is_fatal_connect_error(&error) => Err(Failure::not_applied(error)),
-            Ok(Err(_)) | Err(_) => Ok(fallback),
+            Ok(Err(_)) | Err(_) => Ok(fallback_route),
         }
     }
 }

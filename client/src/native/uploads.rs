@@ -37,7 +37,7 @@ impl Client {
                         .await?
                         .0
                     {
-                        Response::UploadCreated { upload: upload_id } => Ok(upload_id),
+                        Response::UploadCreated { upload } => Ok(upload),
                         _ => Err(unexpected_response()),
                     }
                 }
@@ -111,10 +111,10 @@ impl Client {
                     };
                     let mut call = link.register_call(RequestGrants::default()).await?;
                     call.send(object_request(bucket, key, operation)).await?;
-                    for batch in part_batches {
+                    for part_batch in part_batches {
                         let message = ToGateway::MoreParts {
-                            id: call.request_id,
-                            parts: batch.to_vec(),
+                            request_id: call.request_id,
+                            parts: part_batch.to_vec(),
                         };
                         call.send_followup(&message)
                             .await

@@ -179,9 +179,9 @@ impl Client {
                 Route::Rdma(link) => {
                     let mut entries = Vec::new();
                     let on_event = &mut |event| match event {
-                        RequestEvent::Versions(batch) => {
-                            let entry_count = batch.len();
-                            entries.extend(batch);
+                        RequestEvent::VersionEntries(entry_batch) => {
+                            let entry_count = entry_batch.len();
+                            entries.extend(entry_batch);
                             Some(entry_count)
                         }
                         _ => None,

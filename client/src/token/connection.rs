@@ -100,7 +100,7 @@ impl TokenConnection<'_> {
         body: &Frozen,
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
-        let grant = self.queue_pair.expose_for_read(body.clone())?;
+        let read_grant = self.queue_pair.expose_for_read(body.clone())?;
         let body_len = body.len() as u64;
         let mut request_headers: Vec<(&str, String)> = headers
             .iter()
@@ -108,13 +108,14 @@ impl TokenConnection<'_> {
             .collect();
         request_headers.push((
             TOKEN,
-            self.token(grant.remote_address(), body_len).to_string(),
+            self.token(read_grant.remote_address(), body_len)
+                .to_string(),
         ));
         let response = self
             .client
             .send_request(Method::PUT, path, query, &request_headers)
             .await;
-        grant.revoke();
+        read_grant.revoke();
         let response_headers = check_rdma_reply_header(response?)?;
         let transferred_bytes = parse_bytes_transferred(&response_headers)?;
         if transferred_bytes != body_len {
@@ -149,13 +150,14 @@ impl TokenConnection<'_> {
             Ok(range_header) => range_header,
             Err(error) => return Err((Some(destination), error)),
         };
-        let grant = match self.queue_pair.expose_for_write(destination) {
+        let write_grant = match self.queue_pair.expose_for_write(destination) {
             Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
         };
         let mut request_headers = vec![(
             TOKEN,
-            self.token(grant.remote_address(), buffer_bytes).to_string(),
+            self.token(write_grant.remote_address(), buffer_bytes)
+                .to_string(),
         )];
         request_headers.extend(range_header.map(|value| ("range", value)));
         let response = self
@@ -164,7 +166,7 @@ impl TokenConnection<'_> {
             .await;
         // Revoke the gateway's access before using the data. Any later write by the gateway then
         // fails, so the data can no longer change.
-        let buffer = grant.revoke();
+        let buffer = write_grant.revoke();
         let result = response
             .and_then(check_rdma_reply_header)
             .and_then(|headers| Ok((parse_bytes_transferred(&headers)?, headers)));

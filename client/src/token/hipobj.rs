@@ -41,9 +41,9 @@ impl TokenClient {
         part: Option<(&str, u32)>,
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
-        let mut request_target = object_path(bucket, key)?;
+        let mut path_and_query = object_path(bucket, key)?;
         if let Some((upload_id, part_number)) = part {
-            request_target.push_str(&format!("?partNumber={part_number}&uploadId={upload_id}"));
+            path_and_query.push_str(&format!("?partNumber={part_number}&uploadId={upload_id}"));
         }
         let (queue_pair, cookie) = (
             self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?,
@@ -53,7 +53,7 @@ impl TokenClient {
         let prepare_response = self
             .prepare_and_connect(
                 &queue_pair,
-                (TransferDirection::Put, request_target, body_len, 0),
+                (TransferDirection::Put, path_and_query, body_len, 0),
                 cookie,
             )
             .await?;
@@ -107,28 +107,28 @@ impl TokenClient {
             return Err((Some(destination), empty_range_error()));
         }
         let requested_bytes = destination.len() as u64;
-        let request_target = match object_path(bucket, key) {
-            Ok(target) => target,
+        let path_and_query = match object_path(bucket, key) {
+            Ok(path) => path,
             Err(error) => return Err((Some(destination), error.into())),
         };
         let queue_pair = match self.domain.create_queue_pair(PeerAccess::ReadWrite, None) {
             Ok(queue_pair) => queue_pair,
             Err(error) => return Err((Some(destination), error.into())),
         };
-        let grant = match queue_pair.expose_for_write(destination) {
+        let write_grant = match queue_pair.expose_for_write(destination) {
             Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
         };
         let result = self
             .run_get_transfer(
                 &queue_pair,
-                grant.remote_address(),
-                (request_target, requested_bytes, offset),
+                write_grant.remote_address(),
+                (path_and_query, requested_bytes, offset),
             )
             .await;
         // Revoke the gateway's access before using the data; until then the gateway can still
         // overwrite it.
-        let buffer = grant.revoke();
+        let buffer = write_grant.revoke();
         match (result, buffer) {
             (Ok(headers), Some(buffer)) => {
                 let read_len = buffer.len();
@@ -150,7 +150,7 @@ impl TokenClient {
         &self,
         queue_pair: &ForeignPair,
         buffer_address: RemoteAddress,
-        (request_target, requested_bytes, offset): (String, u64, u64),
+        (path_and_query, requested_bytes, offset): (String, u64, u64),
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
         queue_pair.post_receive()?;
@@ -159,7 +159,7 @@ impl TokenClient {
                 queue_pair,
                 (
                     TransferDirection::Get,
-                    request_target,
+                    path_and_query,
                     requested_bytes,
                     offset,
                 ),
@@ -179,8 +179,9 @@ impl TokenClient {
             .await?;
         let transferred_bytes = parse_bytes_transferred(&response_headers)?;
         let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), queue_pair.next_immediate()).await;
-        let completion = wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
-        if completion.value != cookie {
+        let receive_completion =
+            wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
+        if receive_completion.value != cookie {
             return Err(TokenCallError::Malformed(
                 "the RDMA write carries the wrong cookie".to_owned(),
             ));
@@ -199,7 +200,7 @@ impl TokenClient {
     async fn prepare_and_connect(
         &self,
         queue_pair: &ForeignPair,
-        (direction, request_target, transfer_bytes, offset): (TransferDirection, String, u64, u64),
+        (direction, path_and_query, transfer_bytes, offset): (TransferDirection, String, u64, u64),
         cookie: u32,
     ) -> Result<ConnectResponse, TokenCallError> {
         let local_address = queue_pair.local_address();
@@ -212,7 +213,7 @@ impl TokenClient {
             psn,
             cookie,
             op: direction,
-            object_path: request_target,
+            object_path: path_and_query,
             bytes: transfer_bytes,
             offset,
         };

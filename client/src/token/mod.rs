@@ -297,9 +297,9 @@ fn parse_bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     byte_count.ok_or_else(|| TokenCallError::Malformed(format!("missing header {header_name}")))
 }
 
-fn unquoted_header(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
+fn unquoted_header(headers: &HeaderMap, header_name: &str) -> Result<String, TokenCallError> {
     let value = HeaderMapLookup(headers)
-        .header(name)
+        .header(header_name)
         .map(|value| value.trim_matches('"').to_owned());
-    value.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
+    value.ok_or_else(|| TokenCallError::Malformed(format!("missing header {header_name}")))
 }

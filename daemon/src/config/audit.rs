@@ -5,7 +5,7 @@ use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use tenfour_ops::audit::{AuditConfig, AuditTarget, LogFileConfig, OnFailure};
-use tenfour_outbound::events::Token;
+use tenfour_outbound::events::SecretToken;
 use tenfour_report::units::ByteSize;
 
 /// Audit log settings. The destination is a file, a syslog server or a webhook.
@@ -51,7 +51,7 @@ impl AuditSection {
     }
 
     /// Builds the audit configuration. Fails unless exactly one destination is set.
-    pub fn config(&self) -> Result<AuditConfig> {
+    pub fn to_audit_config(&self) -> Result<AuditConfig> {
         let destination = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {
                 let (path, rotate_bytes) = (path.clone(), self.rotate_size.0);
@@ -74,7 +74,7 @@ impl AuditSection {
                     })
                 };
                 let token = self.token_file.as_ref().map(read_token).transpose()?;
-                let token = token.map(|token| Token(token.trim().to_owned()));
+                let token = token.map(|token| SecretToken(token.trim().to_owned()));
                 return Ok(AuditConfig {
                     target: AuditTarget::Webhook {
                         url: url.clone(),
@@ -107,14 +107,14 @@ impl AuditSection {
 mod tests {
     use super::*;
 
-    fn parse_config(text: &str) -> Result<AuditConfig> {
-        toml::from_str::<AuditSection>(text)?.config()
+    fn parse_audit_config(text: &str) -> Result<AuditConfig> {
+        toml::from_str::<AuditSection>(text)?.to_audit_config()
     }
 
     #[test]
     fn audit_log_needs_exactly_one_destination() {
         let file_config =
-            parse_config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"")
+            parse_audit_config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"")
                 .unwrap();
         let AuditTarget::File(file_target) = file_config.target else {
             panic!("{file_config:?}")
@@ -128,11 +128,13 @@ mod tests {
             (3, 100 << 20, OnFailure::Reject)
         );
         assert!(matches!(
-            parse_config("syslog = \"/dev/log\"").unwrap().target,
+            parse_audit_config("syslog = \"/dev/log\"").unwrap().target,
             AuditTarget::Syslog(_)
         ));
         assert!(matches!(
-            parse_config("webhook = \"http://h/\"").unwrap().target,
+            parse_audit_config("webhook = \"http://h/\"")
+                .unwrap()
+                .target,
             AuditTarget::Webhook { .. }
         ));
         for invalid_text in [
@@ -143,7 +145,7 @@ mod tests {
             "file = \"a\"\non_failure = \"ignore\"",
         ] {
             assert!(
-                parse_config(invalid_text)
+                parse_audit_config(invalid_text)
                     .unwrap_err()
                     .to_string()
                     .starts_with("audit"),

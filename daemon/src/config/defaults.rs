@@ -12,7 +12,7 @@ pub(crate) fn staging() -> ByteSize {
     ByteSize(tenfour_node::config::STAGING_BYTES_DEFAULT as u64)
 }
 pub(crate) fn token_memory() -> ByteSize {
-    ByteSize::mib(64)
+    ByteSize::from_mib(64)
 }
 /// Default size of the segment files in which a node stores shards.
 pub fn segment() -> ByteSize {
@@ -98,7 +98,7 @@ pub fn sigv2() -> String {
     "presigned".to_owned()
 }
 pub(crate) fn audit_rotate_size() -> ByteSize {
-    ByteSize::mib(100)
+    ByteSize::from_mib(100)
 }
 pub(crate) fn audit_keep() -> u32 {
     10

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use tenfour_outbound::events::{EventTarget, Token};
+use tenfour_outbound::events::{EventTarget, SecretToken};
 
 /// Contents of the file passed to `tenfour up --events`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl EventsSection {
     /// Returns the target's name and its `EventTarget`. Fails unless the section configures exactly
     /// one of a webhook, NATS and Kafka.
     pub fn to_named_target(&self) -> Result<(String, EventTarget)> {
-        let target = match self.clone() {
+        let event_target = match self.clone() {
             Self {
                 webhook: Some(url),
                 nats: None,
@@ -59,7 +59,7 @@ impl EventsSection {
                 let token = self.token_file.as_ref().map(read_token).transpose()?;
                 EventTarget::Webhook {
                     url,
-                    token: token.map(|token| Token(token.trim().to_owned())),
+                    token: token.map(|token| SecretToken(token.trim().to_owned())),
                 }
             }
             Self {
@@ -91,7 +91,7 @@ impl EventsSection {
                 self.name
             ),
         };
-        Ok((self.name.clone(), target))
+        Ok((self.name.clone(), event_target))
     }
 }
 

@@ -20,8 +20,8 @@ pub fn with_hints(error: anyhow::Error, path: &Path) -> anyhow::Error {
     let Some(toml_error) = error.downcast_ref::<toml::de::Error>() else {
         return error;
     };
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    anyhow!(add_hints_to_message(&toml_error.to_string(), &text))
+    let file_text = std::fs::read_to_string(path).unwrap_or_default();
+    anyhow!(add_hints_to_message(&toml_error.to_string(), &file_text))
 }
 
 fn add_hints_to_message(message: &str, file_text: &str) -> String {
@@ -35,12 +35,15 @@ fn add_hints_to_message(message: &str, file_text: &str) -> String {
         if known_names.contains(&"target") && file_text.contains("[[host]]") {
             known_names.extend(SHARED_FILE_DISK_OPTIONS);
         }
-        let similarity = |known: &str| strsim::jaro_winkler(unknown_name, known);
+        let similarity_to_unknown =
+            |known_name: &str| strsim::jaro_winkler(unknown_name, known_name);
         let most_similar_name = known_names
             .iter()
-            .max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-        let hint = match most_similar_name.filter(|known| similarity(known) >= SIMILARITY_MIN) {
-            Some(known) => format!("did you mean `{known}`?"),
+            .max_by(|a, b| similarity_to_unknown(a).total_cmp(&similarity_to_unknown(b)));
+        let hint = match most_similar_name
+            .filter(|known_name| similarity_to_unknown(known_name) >= SIMILARITY_MIN)
+        {
+            Some(known_name) => format!("did you mean `{known_name}`?"),
             None => format!(
                 "the valid options in this section are {}",
                 known_names.join(", ")
@@ -63,9 +66,9 @@ fn add_hints_to_message(message: &str, file_text: &str) -> String {
     }
 }
 
-/// Returns a message prefix such as `line 7: ` or `line 7 or 9: `, listing the lines of `text` that
-/// set the option `name`. Returns an empty string if there are no such lines, or more than three.
-fn line_number_prefix(name: &str, text: &str) -> String {
+/// Returns a message prefix such as `line 7: ` or `line 7 or 9: `, listing the lines of `file_text` that
+/// set the option `option_name`. Returns an empty string if there are no such lines, or more than three.
+fn line_number_prefix(option_name: &str, file_text: &str) -> String {
     let sets_option = |line: &str| {
         let line_without_comment = line.split('#').next().unwrap_or_default().trim();
         let keys = match line_without_comment.strip_prefix('[') {
@@ -75,12 +78,12 @@ fn line_number_prefix(name: &str, text: &str) -> String {
         keys.iter()
             .filter_map(|key| key.rsplit(['{', ',']).next())
             .flat_map(|key| key.split('.'))
-            .any(|key| key.trim_matches([' ', '\t', '"', '[', ']']) == name)
+            .any(|key| key.trim_matches([' ', '\t', '"', '[', ']']) == option_name)
     };
-    let lines = (1..)
-        .zip(super::strip_bom(text).lines())
+    let matching_lines = (1..)
+        .zip(super::strip_bom(file_text).lines())
         .filter(|(_, line)| sets_option(line));
-    let line_numbers: Vec<String> = lines
+    let line_numbers: Vec<String> = matching_lines
         .map(|(number, _): (u32, _)| number.to_string())
         .collect();
     match line_numbers.len() {
@@ -93,7 +96,7 @@ fn line_number_prefix(name: &str, text: &str) -> String {
 mod tests {
     use crate::config::{NodeFile, read_process_config};
 
-    fn error_for(node_options: &str) -> String {
+    fn error_for_node_options(node_options: &str) -> String {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.toml");
         let text = format!(
@@ -116,7 +119,7 @@ mod tests {
 
     #[test]
     fn errors_give_line_number_and_most_similar_option() {
-        for (options, expected) in [
+        for (options, expected_message) in [
             (
                 "disks = ['/a']\nstagging = '1G'",
                 "line 6: unknown option `stagging`; did you mean `staging`?",
@@ -134,8 +137,8 @@ mod tests {
                 "line 6: unknown option `gatewy`; did you mean `gateway`?",
             ),
         ] {
-            let error = error_for(options);
-            assert!(error.contains(expected), "{error}");
+            let error = error_for_node_options(options);
+            assert!(error.contains(expected_message), "{error}");
         }
     }
 }

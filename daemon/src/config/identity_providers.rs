@@ -61,20 +61,20 @@ mod tests {
 
     #[test]
     fn invalid_providers_are_rejected_at_startup() {
-        let validate = |texts: &[&str]| {
-            let sections: Vec<_> = texts
+        let parse_and_validate = |section_texts: &[&str]| {
+            let sections: Vec<_> = section_texts
                 .iter()
                 .map(|text| toml::from_str(text).unwrap())
                 .collect();
             identity_provider_configs(&sections).map_err(|error| error.to_string())
         };
         assert_eq!(
-            validate(&["url = 'https://a'", "url = 'https://b'"])
+            parse_and_validate(&["url = 'https://a'", "url = 'https://b'"])
                 .unwrap()
                 .len(),
             2
         );
-        for (texts, expected) in [
+        for (section_texts, expected_message) in [
             (&["url = 'https://a'", "url = 'https://a/'"][..], "twice"),
             (&["url = 'a'"], "invalid URL"),
             (&["url = 'https://a'\njwks_url = '/keys'"], "invalid URL"),
@@ -91,8 +91,8 @@ mod tests {
                 "/nowhere/token",
             ),
         ] {
-            let error = validate(texts).unwrap_err();
-            assert!(error.contains(expected), "{error}");
+            let error = parse_and_validate(section_texts).unwrap_err();
+            assert!(error.contains(expected_message), "{error}");
         }
     }
 }

@@ -66,7 +66,7 @@ impl KmsSection {
     /// Builds the service configuration. Fails unless the section sets the `vault` options or the
     /// `aws` options, but not both.
     pub fn to_service_config(&self) -> Result<ServiceConfig> {
-        let (url, engine) = match self.clone() {
+        let (url, api_config) = match self.clone() {
             Self {
                 vault: Some(url),
                 token_file: Some(token_file),
@@ -82,7 +82,7 @@ impl KmsSection {
                 (
                     url,
                     ServiceApiConfig::Vault {
-                        mount,
+                        mount_path: mount,
                         namespace,
                         token_file,
                     },
@@ -115,7 +115,7 @@ impl KmsSection {
         };
         Ok(ServiceConfig {
             url,
-            api: engine,
+            api: api_config,
             keys: self.keys.clone(),
             default_key: self.default_key.clone(),
             ca_file: self.ca_file.clone(),
@@ -138,7 +138,7 @@ impl KmsSection {
 /// Reads and validates a file of `[[kms]]` sections. Makes the paths in it absolute, so that
 /// gateway processes can use them from any working directory.
 pub fn read_kms_file(config_path: &Path) -> Result<Vec<KmsSection>> {
-    let mut sections = super::read::<KmsFile>(config_path)?.kms;
+    let mut sections = super::read_toml_file::<KmsFile>(config_path)?.kms;
     for path in sections.iter_mut().flat_map(KmsSection::paths_mut) {
         *path = std::path::absolute(&*path)?;
     }
@@ -149,19 +149,19 @@ pub fn read_kms_file(config_path: &Path) -> Result<Vec<KmsSection>> {
 /// Builds the configuration of each key service. Rejects conflicts, such as two services that list
 /// the same key id.
 pub fn service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
-    let services: Vec<_> = sections
+    let validated_configs: Vec<_> = sections
         .iter()
         .map(KmsSection::to_service_config)
         .collect::<Result<_>>()?;
-    KeyServices::new(&services)?;
-    Ok(services)
+    KeyServices::new(&validated_configs)?;
+    Ok(validated_configs)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse_services(text: &str) -> Result<Vec<ServiceConfig>> {
+    fn parse_service_configs(text: &str) -> Result<Vec<ServiceConfig>> {
         service_configs(&toml::from_str::<KmsFile>(text)?.kms)
     }
 
@@ -171,7 +171,7 @@ mod tests {
              \"b\"]\n";
         let aws_section = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \
              \"c\"\nkeys = [\"*\"]\n";
-        let configs = parse_services(&format!(
+        let configs = parse_service_configs(&format!(
             "{vault_section}default_key = \"a\"\n{aws_section}"
         ))
         .unwrap();
@@ -180,7 +180,7 @@ mod tests {
             (5, 300)
         );
         assert!(
-            matches!(&configs[0].api, ServiceApiConfig::Vault { mount, .. } if mount == "transit")
+            matches!(&configs[0].api, ServiceApiConfig::Vault { mount_path: mount, .. } if mount == "transit")
         );
         for (invalid_text, expected_message) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
@@ -209,7 +209,9 @@ mod tests {
                 "/nowhere/ca.pem",
             ),
         ] {
-            let error = parse_services(&invalid_text).unwrap_err().to_string();
+            let error = parse_service_configs(&invalid_text)
+                .unwrap_err()
+                .to_string();
             assert!(
                 error.starts_with("kms: ") && error.contains(expected_message),
                 "{invalid_text}: {error}"

@@ -19,10 +19,10 @@ fn cache_path(config_path: &Path) -> PathBuf {
 }
 
 /// Formats the cache file: the cluster id, then one address per line.
-fn format_cache(cluster_id: &str, replicas: &[HostPort]) -> String {
+fn format_cache(cluster_id: &str, replica_addresses: &[HostPort]) -> String {
     let lines = [cluster_id.to_owned()]
         .into_iter()
-        .chain(replicas.iter().map(ToString::to_string));
+        .chain(replica_addresses.iter().map(ToString::to_string));
     lines.map(|line| line + "\n").collect()
 }
 
@@ -31,9 +31,12 @@ fn format_cache(cluster_id: &str, replicas: &[HostPort]) -> String {
 pub fn save_known_replicas(
     config_path: &Path,
     cluster_id: &str,
-    replicas: &[HostPort],
+    replica_addresses: &[HostPort],
 ) -> Result<()> {
-    let (path, text) = (cache_path(config_path), format_cache(cluster_id, replicas));
+    let (path, text) = (
+        cache_path(config_path),
+        format_cache(cluster_id, replica_addresses),
+    );
     if std::fs::read_to_string(&path).is_ok_and(|existing_text| existing_text == text) {
         return Ok(());
     }
@@ -56,14 +59,14 @@ impl ClusterSection {
     /// Merges the cached replica addresses into `self.metadata`. The cached addresses come first,
     /// followed by the configured ones that are not in the cache.
     pub fn add_known_replicas(&mut self, config_path: &Path) {
-        let mut replicas = load_known_replicas(config_path, &self.id);
-        let configured_replicas = self
+        let mut replica_addresses = load_known_replicas(config_path, &self.id);
+        let uncached_addresses = self
             .metadata
             .iter()
-            .filter(|address| !replicas.contains(address));
-        let configured_replicas: Vec<HostPort> = configured_replicas.cloned().collect();
-        replicas.extend(configured_replicas);
-        self.metadata = replicas;
+            .filter(|address| !replica_addresses.contains(address));
+        let uncached_addresses: Vec<HostPort> = uncached_addresses.cloned().collect();
+        replica_addresses.extend(uncached_addresses);
+        self.metadata = replica_addresses;
     }
 }
 
@@ -81,7 +84,7 @@ mod tests {
             );
             toml::from_str(&text).unwrap()
         };
-        let replicas_for = |cluster_id| {
+        let merged_addresses_for = |cluster_id| {
             let mut section = make_section(cluster_id);
             section.add_known_replicas(&config_path);
             section
@@ -90,21 +93,21 @@ mod tests {
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(replicas_for("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
+        assert_eq!(merged_addresses_for("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
         let discovered_replicas =
             ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
         save_known_replicas(&config_path, "5f", &discovered_replicas).unwrap();
         assert_eq!(
-            replicas_for("5f"),
+            merged_addresses_for("5f"),
             ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]
         );
         assert_eq!(
-            replicas_for("60"),
+            merged_addresses_for("60"),
             ["10.0.0.1:9101", "meta-2:9101"],
             "another cluster's cache must be ignored"
         );
         save_known_replicas(&config_path, "5f", &discovered_replicas[..1]).unwrap();
-        assert_eq!(replicas_for("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
+        assert_eq!(merged_addresses_for("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -21,10 +21,10 @@ const CREDENTIAL_NAME: &str = "tenfour-master-key";
 const MASTER_KEY_ENV_VAR: &str = "TENFOUR_MASTER_KEY";
 const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Loads the master keys from `file` if given, otherwise from the systemd credential or
+/// Loads the master keys from `key_file` if given, otherwise from the systemd credential or
 /// `TENFOUR_MASTER_KEY`. Returns an empty set if none of these is set.
-pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
-    if let Some(path) = file {
+pub fn load_master_keys(key_file: Option<&Path>) -> Result<MasterKeys> {
+    if let Some(path) = key_file {
         return read_key_file(path);
     }
     if let Some(path) = credential_path()? {
@@ -56,7 +56,7 @@ impl ProcessFile for GatewayKeySettings {
 /// gateway section is used.
 pub fn read_gateway_key_settings(config_path: &Path) -> Result<GatewayKeySettings> {
     let table = read_table(config_path)?;
-    if SharedConfig::is_shared(&table)
+    if SharedConfig::is_shared_file(&table)
         && let Ok(shared_config) = SharedConfig::from_table(table)
         && shared_config
             .this_host()
@@ -76,7 +76,7 @@ impl GatewayKeySettings {
     }
 
     /// Loads the master keys, and validates the `[[kms]]` sections.
-    pub fn config(&self) -> Result<KeysConfig> {
+    pub fn load_keys_config(&self) -> Result<KeysConfig> {
         Ok(KeysConfig {
             master_keys: self.load_master_keys()?,
             services: service_configs(&self.kms)?,
@@ -151,7 +151,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.toml");
         fs::write(&path, "[[host]]\nname = 'a'\nid = 'not a number'\n").unwrap();
-        assert!(SharedConfig::is_shared(&read_table(&path).unwrap()));
+        assert!(SharedConfig::is_shared_file(&read_table(&path).unwrap()));
         assert!(read_gateway_key_settings(&path).is_err());
     }
 }

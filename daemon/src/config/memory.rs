@@ -11,7 +11,7 @@ const AUTO_CACHE_DIVISOR: u64 = 8;
 /// Parses a cache size, which may be `auto`.
 pub fn parse_cache_size(text: &str) -> Result<ByteSize, String> {
     match text {
-        "auto" => Ok(ByteSize::mib(
+        "auto" => Ok(ByteSize::from_mib(
             (usable_memory_bytes() / AUTO_CACHE_DIVISOR) >> 20,
         )),
         _ => text.parse().map_err(|error| format!("{error}, or `auto`")),
@@ -29,31 +29,39 @@ pub(super) fn deserialize_cache_size<'de, D: Deserializer<'de>>(
 
 /// Returns the machine's total RAM, capped by the lowest memory limit of this process's cgroups.
 fn usable_memory_bytes() -> u64 {
-    let info = rustix::system::sysinfo();
-    let machine_bytes = info.totalram.saturating_mul(info.mem_unit.into());
-    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_memory_limit(Path::new("/sys/fs/cgroup"), &cgroups)
+    let system_info = rustix::system::sysinfo();
+    let machine_bytes = system_info
+        .totalram
+        .saturating_mul(system_info.mem_unit.into());
+    let proc_cgroup_text = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_memory_limit(Path::new("/sys/fs/cgroup"), &proc_cgroup_text)
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
 /// Returns the lowest memory limit of this process's cgroups and their ancestors, for cgroup v1 and
 /// v2. `proc_cgroup_text` is the text of `/proc/self/cgroup`. Missing limit files are skipped,
 /// because a container may see only the root of the hierarchy.
-fn cgroup_memory_limit(mount: &Path, proc_cgroup_text: &str) -> Option<u64> {
+fn cgroup_memory_limit(cgroup_mount_dir: &Path, proc_cgroup_text: &str) -> Option<u64> {
     let mut limit_files = Vec::new();
     for line in proc_cgroup_text.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (root, limit_file_names) = match fields.next() {
-            Some("") => (mount.to_owned(), &["memory.max", "memory.high"][..]),
-            Some("memory") => (mount.join("memory"), &["memory.limit_in_bytes"][..]),
+        let (hierarchy_root, limit_file_names) = match fields.next() {
+            Some("") => (
+                cgroup_mount_dir.to_owned(),
+                &["memory.max", "memory.high"][..],
+            ),
+            Some("memory") => (
+                cgroup_mount_dir.join("memory"),
+                &["memory.limit_in_bytes"][..],
+            ),
             _ => continue,
         };
-        let path = Path::new(fields.next().unwrap_or_default().trim_start_matches('/'));
-        for cgroup in path.ancestors() {
+        let cgroup_path = Path::new(fields.next().unwrap_or_default().trim_start_matches('/'));
+        for cgroup in cgroup_path.ancestors() {
             limit_files.extend(
                 limit_file_names
                     .iter()
-                    .map(|name| root.join(cgroup).join(name)),
+                    .map(|name| hierarchy_root.join(cgroup).join(name)),
             );
         }
     }
@@ -67,29 +75,30 @@ mod tests {
 
     #[test]
     fn cache_size_is_auto_or_a_size() {
-        let size = |value: toml::Value| deserialize_cache_size(value).ok();
-        assert_eq!(size("4GiB".into()), Some(ByteSize::mib(4096)));
-        assert_eq!(size("lots".into()), None);
-        let auto_bytes = size("auto".into()).unwrap().0;
+        let parse_size = |value: toml::Value| deserialize_cache_size(value).ok();
+        assert_eq!(parse_size("4GiB".into()), Some(ByteSize::from_mib(4096)));
+        assert_eq!(parse_size("lots".into()), None);
+        let auto_bytes = parse_size("auto".into()).unwrap().0;
         assert!((1..usable_memory_bytes() / 4).contains(&auto_bytes));
     }
 
     #[test]
     fn lowest_limit_of_any_ancestor_applies() {
-        let mount = tempfile::tempdir().unwrap();
+        let cgroup_mount_dir = tempfile::tempdir().unwrap();
         for (file, text) in [
             ("pod/memory.max", "3000\n"),
             ("pod/gateway/memory.max", "max\n"),
             ("pod/gateway/memory.high", "4000\n"),
             ("memory/memory.limit_in_bytes", "2000\n"),
         ] {
-            let path = mount.path().join(file);
+            let path = cgroup_mount_dir.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let limit = |cgroups| cgroup_memory_limit(mount.path(), cgroups);
-        assert_eq!(limit("0::/pod/gateway\n"), Some(3000));
-        assert_eq!(limit("3:cpu:/\n4:memory:/hidden\n"), Some(2000));
-        assert_eq!(limit("0::/\n"), None);
+        let limit_for =
+            |proc_cgroup_text| cgroup_memory_limit(cgroup_mount_dir.path(), proc_cgroup_text);
+        assert_eq!(limit_for("0::/pod/gateway\n"), Some(3000));
+        assert_eq!(limit_for("3:cpu:/\n4:memory:/hidden\n"), Some(2000));
+        assert_eq!(limit_for("0::/\n"), None);
     }
 }

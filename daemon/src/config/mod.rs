@@ -138,7 +138,7 @@ impl ClusterSection {
     }
 
     /// Reads the cluster key from `key_file`.
-    pub fn cluster_key(&self) -> Result<ClusterKey> {
+    pub fn read_cluster_key(&self) -> Result<ClusterKey> {
         let display_path = self.key_file.display();
         let text = std::fs::read_to_string(&self.key_file)
             .with_context(|| format!("failed to read the cluster key {display_path}"))?;
@@ -174,7 +174,7 @@ impl std::fmt::Debug for Credentials {
 }
 
 /// Reads a TOML file. Errors include the file's path and the line number.
-pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
+pub fn read_toml_file<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("failed to read {}", path.display()))?;
     toml::from_str(strip_bom(&text))
@@ -187,6 +187,6 @@ fn strip_bom(text: &str) -> &str {
 }
 
 /// Atomically writes a TOML file that only its owner can read.
-pub fn write_private<T: Serialize>(path: &Path, value: &T) -> Result<()> {
+pub fn write_private_toml<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     write_private_text(path, &toml::to_string_pretty(value)?)
 }

@@ -92,7 +92,7 @@ impl NodeFile {
     /// Returns `client_memory`, or its default.
     pub fn client_memory_bytes(&self) -> usize {
         self.client_memory.map_or(
-            tenfour_node::config::CLIENT_BYTES_DEFAULT,
+            tenfour_node::config::DIRECT_READ_BYTES_DEFAULT,
             ByteSize::as_usize,
         )
     }
@@ -440,7 +440,7 @@ mod tests {
         let file: GatewayFile = toml::from_str(text).expect("the configuration should parse");
         assert_eq!(
             (file.pool, file.codec.as_str()),
-            (ByteSize::mib(256), "auto")
+            (ByteSize::from_mib(256), "auto")
         );
         assert_eq!(file.connections_max, 1024);
         assert!(
@@ -510,7 +510,7 @@ mod tests {
         assert_eq!(
             traced_file
                 .tracing
-                .map(|section| section.config("g").sample_rate),
+                .map(|section| section.to_config("g").sample_rate),
             Some(0.01)
         );
         let no_backups_text = format!("metadata_backup_every = 0\n{text}");

@@ -18,7 +18,7 @@ pub struct ProxiesSection {
 }
 
 impl ProxiesSection {
-    pub fn to_proxies(&self) -> Result<TrustedProxies> {
+    pub fn to_trusted_proxies(&self) -> Result<TrustedProxies> {
         TrustedProxies::new(&self.trusted, self.end_tls)
             .context("invalid address or network in proxies.trusted")
     }
@@ -30,8 +30,11 @@ mod tests {
 
     #[test]
     fn trusted_proxy_networks_are_validated() {
-        let parse_proxies =
-            |text: &str| toml::from_str::<ProxiesSection>(text).unwrap().to_proxies();
+        let parse_proxies = |text: &str| {
+            toml::from_str::<ProxiesSection>(text)
+                .unwrap()
+                .to_trusted_proxies()
+        };
         assert_eq!(
             parse_proxies("trusted = [\"10.0.0.2\"]").unwrap(),
             TrustedProxies::new(&["10.0.0.2"], false).unwrap()

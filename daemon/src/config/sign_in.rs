@@ -5,7 +5,7 @@ use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use tenfour_admin::console::{OAuthClient, SignInConfig};
-use tenfour_outbound::events::Token;
+use tenfour_outbound::events::SecretToken;
 
 /// One OpenID Connect identity provider. It must also be registered in IAM, and the role `role_arn`
 /// must trust it.
@@ -27,7 +27,7 @@ pub struct SignInSection {
 
 impl SignInSection {
     /// Validates the section and reads the client secret.
-    pub fn config(&self) -> Result<SignInConfig> {
+    pub fn to_config(&self) -> Result<SignInConfig> {
         let Self {
             name,
             url,
@@ -57,7 +57,7 @@ impl SignInSection {
             })
         };
         let secret = client_secret_file.as_ref().map(read_secret).transpose()?;
-        let secret = secret.map(|secret| Token(secret.trim().to_owned()));
+        let secret = secret.map(|secret| SecretToken(secret.trim().to_owned()));
         Ok(SignInConfig {
             name: name.clone(),
             url: url.clone(),
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn provider_requires_url_and_role_arn() {
-        let section = |url: &str, role_arn: &str| SignInSection {
+        let build_section = |url: &str, role_arn: &str| SignInSection {
             name: "Company".into(),
             url: url.into(),
             client_id: "tenfour".into(),
@@ -85,19 +85,22 @@ mod tests {
         };
         let role_arn = "arn:aws:iam::000000000000:role/console";
         assert_eq!(
-            section("https://id.example", role_arn)
-                .config()
+            build_section("https://id.example", role_arn)
+                .to_config()
                 .unwrap()
                 .client
                 .id,
             "tenfour"
         );
-        let error_text = |section: SignInSection| section.config().unwrap_err().to_string();
-        assert!(error_text(section("id.example", role_arn)).contains("https://id.example"));
-        assert!(error_text(section("https://id.example", "console")).contains("is not a role ARN"));
+        let error_text = |section: SignInSection| section.to_config().unwrap_err().to_string();
+        assert!(error_text(build_section("id.example", role_arn)).contains("https://id.example"));
+        assert!(
+            error_text(build_section("https://id.example", "console"))
+                .contains("is not a role ARN")
+        );
         let missing_secret_section = SignInSection {
             client_secret_file: Some("/none/secret".into()),
-            ..section("https://id.example", role_arn)
+            ..build_section("https://id.example", role_arn)
         };
         assert!(error_text(missing_secret_section).contains("/none/secret"));
     }

@@ -21,7 +21,7 @@ fn default_sample_rate() -> f64 {
 
 impl TracingSection {
     /// Builds the tracing configuration for the gateway called `gateway_name`.
-    pub fn config(&self, gateway_name: &str) -> TracingConfig {
+    pub fn to_config(&self, gateway_name: &str) -> TracingConfig {
         let Self { endpoint, sample } = self.clone();
         TracingConfig {
             endpoint,

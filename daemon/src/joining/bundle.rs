@@ -61,44 +61,44 @@ impl Drop for JoinBundle {
     }
 }
 
-/// Returns the handler for join requests. `replica_file` is the replica's configuration, which was
+/// Returns the handler for join requests. `replica_config` is the replica's configuration, which was
 /// read from `config_path`.
-pub fn join_handler(config_path: PathBuf, replica_file: MetaFile) -> JoinHandler {
+pub fn join_handler(config_path: PathBuf, replica_config: MetaFile) -> JoinHandler {
     Arc::new(move |join_request| {
-        build_bundle(&config_path, &replica_file, join_request)
+        build_bundle(&config_path, &replica_config, join_request)
             .map_err(|error| format!("{error:#}").into())
     })
 }
 
 fn build_bundle(
     config_path: &Path,
-    meta_file: &MetaFile,
+    replica_config: &MetaFile,
     join_request: &JoinRequest,
 ) -> Result<Vec<u8>> {
-    let mut request: BundleRequest = serde_json::from_slice(&join_request.body).context(
+    let mut bundle_request: BundleRequest = serde_json::from_slice(&join_request.body).context(
         "failed to parse the join request: the joining machine may run a different release of tenfour",
     )?;
     let table = config::read_table(config_path)?;
-    let shared_config = SharedConfig::is_shared(&table)
+    let shared_config = SharedConfig::is_shared_file(&table)
         .then(|| SharedConfig::from_table(table))
         .transpose();
     let shared_config = shared_config.with_context(|| config_path.display().to_string())?;
     let listed_host = shared_config
         .as_ref()
-        .and_then(|shared_config| shared_config.find_host(&request.name).ok());
-    if let Some(host) = listed_host.filter(|_| request.roles.is_empty()) {
-        request.roles.extend(host.roles().map(str::to_owned));
+        .and_then(|shared_config| shared_config.find_host(&bundle_request.name).ok());
+    if let Some(host) = listed_host.filter(|_| bundle_request.roles.is_empty()) {
+        bundle_request.roles.extend(host.roles().map(str::to_owned));
     }
-    if request.roles.is_empty() {
-        request.roles.push("node".to_owned());
+    if bundle_request.roles.is_empty() {
+        bundle_request.roles.push("node".to_owned());
     }
-    tokens::check(
+    tokens::validate(
         &join_request.config,
         join_request.token_id,
-        &request.roles,
+        &bundle_request.roles,
         now_ms(),
     )?;
-    let runs_gateway = request.roles.iter().any(|role| role == "gateway");
+    let runs_gateway = bundle_request.roles.iter().any(|role| role == "gateway");
     let master_key_path = shared_config
         .as_ref()
         .and_then(SharedConfig::master_key_file)
@@ -106,9 +106,9 @@ fn build_bundle(
     let config_text = if shared_config.is_some() {
         fs::read_to_string(config_path).with_path(config_path)?
     } else {
-        generate_shared_config(meta_file)?
+        generate_shared_config(replica_config)?
     };
-    let key_file = &meta_file.cluster.key_file;
+    let key_file = &replica_config.cluster.key_file;
     let bundle = JoinBundle {
         file: config_text,
         config_dir: std::path::absolute(parent_dir(config_path)).with_path(config_path)?,
@@ -122,13 +122,13 @@ fn build_bundle(
 
 /// Generates a shared configuration file with no `[[host]]` sections, for a cluster that uses
 /// per-process files. Each joining machine adds its own section.
-fn generate_shared_config(meta_file: &MetaFile) -> Result<String> {
-    let mut meta_options = Table::try_from(meta_file)?;
+fn generate_shared_config(replica_config: &MetaFile) -> Result<String> {
+    let mut meta_options = Table::try_from(replica_config)?;
     let mut cluster = meta_options
         .remove("cluster")
         .context("missing [cluster] section")?;
     if let Some(cluster) = cluster.as_table_mut() {
-        let replica_addresses = meta_file
+        let replica_addresses = replica_config
             .peers
             .values()
             .map(|address| Value::String(address.to_string()));
@@ -160,16 +160,23 @@ mod tests {
         let shared_config =
             SharedConfig::from_table(format!("{generated_text}\n{host_section}").parse().unwrap())
                 .unwrap();
-        let replica_config = shared_config
+        let new_replica_table = shared_config
             .process_config(shared_config.find_host("new").unwrap(), "meta")
             .unwrap();
-        let replica: MetaFile = replica_config.try_into().unwrap();
+        let new_replica_config: MetaFile = new_replica_table.try_into().unwrap();
         assert_eq!(
-            (replica.id, replica.index_groups, replica.bootstrap),
+            (
+                new_replica_config.id,
+                new_replica_config.index_groups,
+                new_replica_config.bootstrap
+            ),
             (9, 4, false)
         );
         assert_eq!(
-            (replica.dir, replica.cluster.metadata.len()),
+            (
+                new_replica_config.dir,
+                new_replica_config.cluster.metadata.len()
+            ),
             (PathBuf::from("/meta"), 2)
         );
     }

@@ -45,19 +45,22 @@ pub fn host_sections(config: &Config) -> BTreeMap<u32, String> {
 }
 
 /// Returns the update that stores a host's section.
-pub fn host_document_update(host_id: u32, section: &str) -> (String, Option<String>) {
-    (format!("{HOST_PREFIX}{host_id}"), Some(section.to_owned()))
+pub fn host_document_update(host_id: u32, section_text: &str) -> (String, Option<String>) {
+    (
+        format!("{HOST_PREFIX}{host_id}"),
+        Some(section_text.to_owned()),
+    )
 }
 
 /// Applies `updates` atomically. Returns `false` and changes nothing if any document (including IAM
-/// data) has changed since `snapshot` was read.
+/// data) has changed since `config_snapshot` was read.
 pub async fn try_update_documents(
     metadata: &Metadata,
-    snapshot: &Config,
+    config_snapshot: &Config,
     updates: DocumentUpdates,
 ) -> Result<bool> {
     let change = IdentityChange {
-        expected_revision: snapshot.identities.revision,
+        expected_revision: config_snapshot.identities.revision,
         documents: updates,
         ..IdentityChange::default()
     };

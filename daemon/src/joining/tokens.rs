@@ -12,11 +12,11 @@ use tenfour_report::units::format_age_since;
 const TOKEN_PREFIX: &str = "join-token/";
 
 /// The roles that a host can run.
-pub const ROLES: [&str; 3] = ["meta", "node", "gateway"];
+pub const HOST_ROLES: [&str; 3] = ["meta", "node", "gateway"];
 
 /// The stored record of a join token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Token {
+pub struct TokenRecord {
     /// Creation time in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Expiry time in milliseconds since the Unix epoch.
@@ -26,20 +26,23 @@ pub struct Token {
 }
 
 /// Returns the records of all tokens that have not been revoked, by id. Some may have expired.
-pub fn list(config: &Config) -> BTreeMap<u64, Token> {
-    let parse_token = |(id, text)| {
+pub fn list_records(config: &Config) -> BTreeMap<u64, TokenRecord> {
+    let parse_record = |(id, text)| {
         Some((
             u64::from_str_radix(id, 16).ok()?,
             serde_json::from_str(text).ok()?,
         ))
     };
     documents_with_prefix(config, TOKEN_PREFIX)
-        .filter_map(parse_token)
+        .filter_map(parse_record)
         .collect()
 }
 
 /// Returns the update that stores a token's record, or deletes the record if `token` is `None`.
-pub fn document_update(token_id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
+pub fn document_update(
+    token_id: u64,
+    token: Option<&TokenRecord>,
+) -> Result<(String, Option<String>)> {
     Ok((
         format!("{TOKEN_PREFIX}{token_id:016x}"),
         token.map(serde_json::to_string).transpose()?,
@@ -65,20 +68,23 @@ pub enum InvalidTokenError {
     RoleNotAllowed(String, Vec<String>),
 }
 
-/// Checks that the token `token_id` exists, has not expired, and permits all of `roles`.
-pub fn check(
+/// Checks that the token `token_id` exists, has not expired, and permits all of `requested_roles`.
+pub fn validate(
     config: &Config,
     token_id: u64,
-    roles: &[String],
+    requested_roles: &[String],
     now_ms: u64,
 ) -> Result<(), InvalidTokenError> {
-    let Some(token) = list(config).remove(&token_id) else {
+    let Some(token) = list_records(config).remove(&token_id) else {
         return Err(InvalidTokenError::Unknown);
     };
     if token.until_ms <= now_ms {
         return Err(InvalidTokenError::Expired(token.until_ms));
     }
-    match roles.iter().find(|role| !token.roles.contains(role)) {
+    match requested_roles
+        .iter()
+        .find(|role| !token.roles.contains(role))
+    {
         Some(role) => Err(InvalidTokenError::RoleNotAllowed(role.clone(), token.roles)),
         None => Ok(()),
     }
@@ -92,7 +98,7 @@ mod tests {
 
     #[test]
     fn token_is_valid_until_expiry_and_only_for_its_roles() {
-        let token = Token {
+        let token = TokenRecord {
             created_ms: 0,
             until_ms: 1000,
             roles: vec!["node".to_owned()],
@@ -107,8 +113,9 @@ mod tests {
             identities: Arc::new(identities),
             ..Config::default()
         };
-        assert_eq!(list(&config), BTreeMap::from([(7, token)]));
-        let check_token = |id, role: &str, now_ms| check(&config, id, &[role.to_owned()], now_ms);
+        assert_eq!(list_records(&config), BTreeMap::from([(7, token)]));
+        let check_token =
+            |id, role: &str, now_ms| validate(&config, id, &[role.to_owned()], now_ms);
         assert_eq!(check_token(7, "node", 999), Ok(()));
         for (id, role, now_ms, expected_message) in [
             (8, "node", 0, "revoked"),

@@ -17,34 +17,34 @@ pub fn find_free_loopback_addresses(
     count: usize,
     reserved_addresses: &[SocketAddr],
 ) -> Result<Vec<SocketAddr>> {
-    find_free_addresses_on_hosts(
+    find_free_addresses(
         &vec![IpAddr::from(Ipv4Addr::LOCALHOST); count],
         reserved_addresses,
     )
 }
 
-/// Picks an IP address for each of `count` processes, round-robin from `configured_hosts`. If that
+/// Picks an IP address for each of `count` processes, round-robin from `configured_ips`. If that
 /// list is empty, every process gets the loopback address.
-pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Vec<IpAddr> {
+pub fn assign_ips_round_robin(configured_ips: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
-    let hosts = if configured_hosts.is_empty() {
+    let ips = if configured_ips.is_empty() {
         &loopback[..]
     } else {
-        configured_hosts
+        configured_ips
     };
-    hosts.iter().copied().cycle().take(count).collect()
+    ips.iter().copied().cycle().take(count).collect()
 }
 
-/// Returns one socket address with a free port for each IP address in `hosts`. The results are
+/// Returns one socket address with a free port for each IP address in `ips`. The results are
 /// distinct, and none is in `reserved_addresses`.
-pub fn find_free_addresses_on_hosts(
-    hosts: &[IpAddr],
+pub fn find_free_addresses(
+    ips: &[IpAddr],
     reserved_addresses: &[SocketAddr],
 ) -> Result<Vec<SocketAddr>> {
     let mut rng = rand::rng();
     // Keep the listeners open until all ports are chosen, so that none is chosen twice.
     let mut listeners = Vec::new();
-    for host in hosts {
+    for host in ips {
         let listener = (0..ATTEMPTS_MAX)
             .map(|_| SocketAddr::new(*host, rng.random_range(PORT_RANGE)))
             .filter(|address| !reserved_addresses.contains(address))

@@ -3,11 +3,11 @@
 
 use crate::config::Credentials;
 use crate::connect::{READY_TIMEOUT, connect_with_retry};
-use crate::local::layout::{Layout, LocalClusterOptions, remove_node};
+use crate::local::layout::{ClusterLayout, LocalClusterOptions, remove_node};
 use crate::local::lost_metadata::ensure_metadata_not_lost;
 use crate::local::rdma_endpoints::RdmaEndpoints;
 use crate::local::stopped::ensure_no_unfinished_restore;
-use crate::local::supervisor::{Process, ProcessSpec};
+use crate::local::supervisor::{ProcessSpec, SupervisedProcess};
 use crate::process::removed::was_removed;
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_placement::NodeState;
 use tenfour_report::health::has_unreadable_placement_group;
-use tenfour_report::shapes::Shapes;
+use tenfour_report::shapes::ShapesInUse;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -33,29 +33,33 @@ const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The processes of a single-machine cluster. They are children of the current process.
 pub struct LocalCluster {
     /// The cluster's directory layout.
-    pub layout: Layout,
-    pub meta_replicas: Vec<Process>,
-    pub nodes: Vec<Process>,
-    pub gateways: Vec<Process>,
+    pub layout: ClusterLayout,
+    pub meta_replicas: Vec<SupervisedProcess>,
+    pub nodes: Vec<SupervisedProcess>,
+    pub gateways: Vec<SupervisedProcess>,
     metadata: Metadata,
     restart_on_exit: bool,
 }
 
 impl LocalCluster {
-    /// Starts the cluster in `root`, creating it if needed, and waits until the gateways serve S3.
+    /// Starts the cluster in `cluster_dir`, creating it if needed, and waits until the gateways serve S3.
     /// For a new cluster, all nodes must start. An existing cluster tolerates nodes that fail to
     /// start, as long as every object is readable.
     pub async fn start(
-        root: &Path,
+        cluster_dir: &Path,
         options: LocalClusterOptions,
         restart_on_exit: bool,
     ) -> Result<Self> {
-        let mut layout = Layout::open_or_create(root, options)?;
-        ensure_no_unfinished_restore(&layout.root, layout.replica_names().len())?;
+        let mut layout = ClusterLayout::open_or_create(cluster_dir, options)?;
+        ensure_no_unfinished_restore(&layout.cluster_dir, layout.replica_names().len())?;
         // `--level` caps the feature level of the child processes only. Their configuration files
         // are already written, so lift the cap for this process.
         Level::NEWEST.set_process_max();
-        ensure_metadata_not_lost(&layout.root, &layout.replica_names(), &layout.node_names())?;
+        ensure_metadata_not_lost(
+            &layout.cluster_dir,
+            &layout.replica_names(),
+            &layout.node_names(),
+        )?;
         let (s3_addresses, rdma_endpoints) =
             (layout.s3_addresses(), layout.gateway_rdma_endpoints()?);
         let rdma_addresses: Vec<_> = rdma_endpoints
@@ -83,19 +87,22 @@ impl LocalCluster {
             "cannot serve the console",
             "choose another address with --console-listen ADDRESS:PORT",
         )?;
-        let hint = format!(
+        let metadata_port_hint = format!(
             "choose other ports in {}",
-            layout.root.join("cluster.toml").display()
+            layout.cluster_dir.join("cluster.toml").display()
         );
         ensure_ports_free(
             &layout.plan.metadata,
             "a metadata replica cannot listen",
-            &hint,
+            &metadata_port_hint,
         )?;
-        let spawn_all = |layout: &Layout, role: &str, names: Vec<String>| -> Vec<Process> {
-            names
+        let spawn_all = |layout: &ClusterLayout,
+                         role: &str,
+                         process_names: Vec<String>|
+         -> Vec<SupervisedProcess> {
+            process_names
                 .into_iter()
-                .map(|name| spawn(layout, role, name, restart_on_exit))
+                .map(|name| spawn_process(layout, role, name, restart_on_exit))
                 .collect()
         };
         let meta_replicas = spawn_all(&layout, "meta", layout.replica_names());
@@ -145,8 +152,12 @@ impl LocalCluster {
             }
             for name in planned_node_names {
                 if !self.nodes.iter().any(|process| process.name == name) {
-                    self.nodes
-                        .push(spawn(&self.layout, "node", name, self.restart_on_exit));
+                    self.nodes.push(spawn_process(
+                        &self.layout,
+                        "node",
+                        name,
+                        self.restart_on_exit,
+                    ));
                 }
             }
         }
@@ -161,7 +172,7 @@ impl LocalCluster {
         &self.layout.credentials
     }
 
-    pub fn endpoints(&self) -> Vec<String> {
+    pub fn s3_endpoints(&self) -> Vec<String> {
         self.layout.s3_endpoints()
     }
 
@@ -181,7 +192,7 @@ impl LocalCluster {
             .iter()
             .chain(&self.nodes)
             .chain(&self.gateways)
-            .filter_map(Process::pid)
+            .filter_map(SupervisedProcess::pid)
             .collect()
     }
 
@@ -191,14 +202,13 @@ impl LocalCluster {
         let deadline = Instant::now() + max_wait;
         loop {
             let map = self.metadata.refresh_map().await?;
-            let (full_width_group_count, group_count) =
-                (map.healthy_group_count(), map.groups.len());
-            if full_width_group_count == group_count {
+            let (healthy_group_count, group_count) = (map.healthy_group_count(), map.groups.len());
+            if healthy_group_count == group_count {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 bail!(
-                    "only {full_width_group_count} of {group_count} placement groups have all 14 disks in service \
+                    "only {healthy_group_count} of {group_count} placement groups have all 14 disks in service \
                      after {} s",
                     max_wait.as_secs()
                 );
@@ -211,27 +221,32 @@ impl LocalCluster {
     /// their requests before they exit, and nodes flush their writes.
     pub async fn stop(self) {
         for processes in [&self.gateways, &self.nodes, &self.meta_replicas] {
-            join_all(processes.iter().map(Process::stop)).await;
+            join_all(processes.iter().map(SupervisedProcess::stop)).await;
         }
     }
 }
 
 /// Removes from the plan any nodes that were removed with `tenfour admin node remove --config`.
 /// That command does not know the cluster's directory, so it cannot update the plan itself.
-async fn apply_node_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
+async fn apply_node_removals(layout: &mut ClusterLayout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
-    for node_id in layout.plan.node_ids() {
-        let node = NodeId(node_id);
+    for raw_node_id in layout.plan.node_ids() {
+        let node = NodeId(raw_node_id);
         if !map.nodes.contains_key(&node) && was_removed(metadata, node).await? {
-            remove_node(&layout.root, node_id)?;
+            remove_node(&layout.cluster_dir, raw_node_id)?;
         }
     }
     layout.reload_plan()
 }
 
-fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Process {
+fn spawn_process(
+    layout: &ClusterLayout,
+    role: &str,
+    name: String,
+    restart_on_exit: bool,
+) -> SupervisedProcess {
     let config_path = layout.config_file(&name);
-    Process::spawn(ProcessSpec {
+    SupervisedProcess::spawn(ProcessSpec {
         arguments: [
             role,
             "--config",
@@ -250,7 +265,7 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
     })
 }
 
-async fn wait_until_all_ready(processes: &[Process]) -> Result<()> {
+async fn wait_until_all_ready(processes: &[SupervisedProcess]) -> Result<()> {
     for process in processes {
         process.wait_ready(READY_TIMEOUT.scaled()).await?;
     }
@@ -261,7 +276,7 @@ async fn wait_until_all_ready(processes: &[Process]) -> Result<()> {
 /// or have failed, provided that every placement group is readable without them. Such nodes are
 /// logged, and the supervisor keeps restarting them.
 async fn wait_for_enough_nodes(
-    nodes: &[Process],
+    nodes: &[SupervisedProcess],
     node_ids: &[u32],
     metadata: &Metadata,
 ) -> Result<()> {
@@ -284,7 +299,7 @@ async fn wait_for_enough_nodes(
     }
     if has_unreadable_placement_group(
         &map_with_late_nodes_down,
-        Shapes::fetch(metadata, &map_with_late_nodes_down)
+        ShapesInUse::fetch(metadata, &map_with_late_nodes_down)
             .await
             .widest,
     ) {

@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddress, UnixListener};
 use std::str::FromStr;
 
-const DEFAULT_PORT: u16 = 9001;
+const DEFAULT_CONSOLE_PORT: u16 = 9001;
 /// Number of consecutive ports to try, since other clusters on this machine may already use the
 /// first ones.
 const PORTS_TO_TRY: u16 = 20;
@@ -61,15 +61,17 @@ impl ConsoleListen {
         match self {
             Self::Disabled => None,
             Self::Address(address) => Some((address, None)),
-            Self::Auto => (DEFAULT_PORT..DEFAULT_PORT + PORTS_TO_TRY).find_map(|port| {
-                let socket_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                let reservation = PortReservation::try_acquire(port)?;
-                let is_free = !reserved_addresses
-                    .iter()
-                    .any(|address| address.port() == port)
-                    && TcpListener::bind(socket_address).is_ok();
-                is_free.then_some((socket_address, Some(reservation)))
-            }),
+            Self::Auto => {
+                (DEFAULT_CONSOLE_PORT..DEFAULT_CONSOLE_PORT + PORTS_TO_TRY).find_map(|port| {
+                    let socket_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+                    let reservation = PortReservation::try_acquire(port)?;
+                    let is_free = !reserved_addresses
+                        .iter()
+                        .any(|address| address.port() == port)
+                        && TcpListener::bind(socket_address).is_ok();
+                    is_free.then_some((socket_address, Some(reservation)))
+                })
+            }
         }
     }
 }
@@ -96,12 +98,13 @@ mod tests {
             Some(SocketAddr::from(([127, 0, 0, 1], 9100)))
         );
         assert!("9100".parse::<ConsoleListen>().is_err());
-        let reserved_addresses: Vec<SocketAddr> = (DEFAULT_PORT..DEFAULT_PORT + 2)
+        let reserved_addresses: Vec<SocketAddr> = (DEFAULT_CONSOLE_PORT..DEFAULT_CONSOLE_PORT + 2)
             .map(|port| ([0, 0, 0, 0], port).into())
             .collect();
         let auto_address = chosen_address(ConsoleListen::Auto, &reserved_addresses);
         assert!(
-            auto_address.is_none_or(|socket_address| socket_address.port() >= DEFAULT_PORT + 2
+            auto_address.is_none_or(|socket_address| socket_address.port()
+                >= DEFAULT_CONSOLE_PORT + 2
                 && socket_address.ip().is_loopback()),
             "{auto_address:?}"
         );
@@ -109,17 +112,17 @@ mod tests {
 
     #[test]
     fn concurrent_clusters_choose_different_ports() {
-        let reservations: Vec<_> = (0..4)
+        let choices: Vec<_> = (0..4)
             .filter_map(|_| ConsoleListen::Auto.choose_address(&[]))
             .collect();
-        let mut ports: Vec<u16> = reservations
+        let mut ports: Vec<u16> = choices
             .iter()
             .map(|(socket_address, _)| socket_address.port())
             .collect();
         ports.dedup();
         assert!(
-            !reservations.is_empty() && ports.len() == reservations.len(),
-            "{reservations:?}"
+            !choices.is_empty() && ports.len() == choices.len(),
+            "{choices:?}"
         );
     }
 }

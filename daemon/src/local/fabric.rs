@@ -1,7 +1,7 @@
 //! Network options of a single-machine cluster. The fabric is the transport that carries shards
 //! between processes.
 
-use crate::hosts::parse_ip;
+use crate::hosts::parse_or_resolve_ip;
 use anyhow::{Result, bail};
 use std::net::IpAddr;
 use tenfour_rdma::{Fabric, Provider};
@@ -15,11 +15,11 @@ pub struct FabricArguments {
     pub fabric: Fabric,
     /// Local addresses for the nodes to listen on, assigned round-robin [default: 127.0.0.1]. With
     /// --fabric verbs, they must be addresses of an RDMA device.
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "TENFOUR_NODE_ADDRESSES", value_parser = parse_ip)]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "TENFOUR_NODE_ADDRESSES", value_parser = parse_or_resolve_ip)]
     pub node_addresses: Vec<IpAddr>,
     /// Addresses for the metadata replicas of a new cluster to listen on, assigned round-robin
     /// [default: 127.0.0.1].
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_ip)]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_or_resolve_ip)]
     pub metadata_addresses: Vec<IpAddr>,
     /// Multiply all timeouts, heartbeat intervals and delays before hedged requests by this factor.
     /// For slow machines.

@@ -35,23 +35,23 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`. The first of these that applies is used:
+/// Returns the master key file for the cluster in `cluster_dir`. The first of these that applies is used:
 ///
 /// 1. `explicit_file`.
 /// 2. The file used at the last start.
-/// 3. An existing `master.key` in `root`.
+/// 3. An existing `master.key` in `cluster_dir`.
 /// 4. No file (`None`), if environment variables supply the master keys.
-/// 5. A new `master.key` in `root`, with a random key.
-pub fn resolve_master_key_file(
-    root: &Path,
+/// 5. A new `master.key` in `cluster_dir`, with a random key.
+pub fn ensure_master_key_file(
+    cluster_dir: &Path,
     explicit_file: Option<&Path>,
 ) -> Result<Option<PathBuf>> {
-    let default_path = root.join("master.key");
-    let previous_key_file = read_last_key_settings(root)
+    let default_path = cluster_dir.join("master.key");
+    let previous_key_file = read_last_key_settings(cluster_dir)
         .ok()
         .and_then(|keys| keys.master_key_file);
     let non_default_key_file = explicit_file
-        .map(|explicit_file| canonicalize_if_inside_root(root, explicit_file))
+        .map(|file| canonicalize_if_inside_dir(cluster_dir, file))
         .or_else(|| {
             previous_key_file
                 .clone()
@@ -84,33 +84,34 @@ pub fn resolve_master_key_file(
     }
 }
 
-/// Returns the encryption key settings from the last start of the cluster in `root`. The cluster's
+/// Returns the encryption key settings from the last start of the cluster in `cluster_dir`. The cluster's
 /// directory may have been moved or copied since then, so a master key path inside the old
-/// directory is rewritten to point into `root`.
-pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeySettings> {
-    let config_path = root.join("gateway-1/config.toml");
+/// directory is rewritten to point into `cluster_dir`.
+pub fn read_last_key_settings(cluster_dir: &Path) -> Result<GatewayKeySettings> {
+    let config_path = cluster_dir.join("gateway-1/config.toml");
     let mut key_settings = read_gateway_key_settings(&config_path)?;
     // `cluster.key` is always at the top level of the cluster's directory. Its path in the old
     // configuration therefore shows where the directory was.
-    let old_root = read_cluster_section(&config_path)
+    let old_cluster_dir = read_cluster_section(&config_path)
         .ok()
         .and_then(|section| section.key_file.parent().map(Path::to_owned));
-    if let Some((key_file, old_root)) = key_settings.master_key_file.as_mut().zip(old_root)
-        && let Ok(relative_path) = key_file.strip_prefix(old_root)
+    if let Some((key_file, old_cluster_dir)) =
+        key_settings.master_key_file.as_mut().zip(old_cluster_dir)
+        && let Ok(relative_path) = key_file.strip_prefix(old_cluster_dir)
     {
-        *key_file = root.join(relative_path);
+        *key_file = cluster_dir.join(relative_path);
     }
     Ok(key_settings)
 }
 
-/// Canonicalizes the directory part of `file` if that directory is inside `root`, even through `..`
+/// Canonicalizes the directory part of `file` if that directory is inside `cluster_dir`, even through `..`
 /// or a symlink. `read_last_key_settings` can then recognize the path by its prefix. Returns other
 /// paths unchanged.
-fn canonicalize_if_inside_root(root: &Path, file: &Path) -> PathBuf {
+fn canonicalize_if_inside_dir(cluster_dir: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()
         .ok()
-        .filter(|dir| dir.starts_with(root));
+        .filter(|dir| dir.starts_with(cluster_dir));
     dir.zip(file.file_name())
         .map_or_else(|| file.to_owned(), |(dir, name)| dir.join(name))
 }
@@ -142,7 +143,7 @@ pub fn validate_root_credentials(
     if !(3..=128).contains(&access_key.len()) || !access_key.bytes().all(is_allowed) {
         bail!("the access key must be 3 to 128 letters, digits, '-', '_' or '.'");
     }
-    check_secret_key(secret_key)?;
+    validate_secret_key(secret_key)?;
     Ok(Some(Credentials {
         access_key: access_key.to_owned(),
         secret_key: secret_key.to_owned(),
@@ -150,7 +151,7 @@ pub fn validate_root_credentials(
 }
 
 /// Checks that a secret key is usable with SigV4.
-pub fn check_secret_key(secret_key: &str) -> Result<()> {
+pub fn validate_secret_key(secret_key: &str) -> Result<()> {
     if !(8..=128).contains(&secret_key.len())
         || !secret_key.bytes().all(|byte| byte.is_ascii_graphic())
     {
@@ -166,19 +167,20 @@ mod tests {
 
     #[test]
     fn master_key_is_created_once_and_reused() {
-        let (root, external_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let default_path = root.path().join("master.key");
+        let (cluster_dir, external_dir) =
+            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let default_path = cluster_dir.path().join("master.key");
         let resolve = |explicit_file: Option<&Path>| {
-            resolve_master_key_file(root.path(), explicit_file).map(Option::unwrap)
+            ensure_master_key_file(cluster_dir.path(), explicit_file).map(Option::unwrap)
         };
         assert_eq!(resolve(None).unwrap(), default_path);
-        let contents = fs::read_to_string(&default_path).unwrap();
+        let key_text = fs::read_to_string(&default_path).unwrap();
         assert!(
-            contents.len() == 65 && contents.ends_with('\n'),
+            key_text.len() == 65 && key_text.ends_with('\n'),
             "the key file should end with a newline, so that another key can be appended"
         );
         assert_eq!(resolve(None).unwrap(), default_path);
-        assert_eq!(fs::read_to_string(&default_path).unwrap(), contents);
+        assert_eq!(fs::read_to_string(&default_path).unwrap(), key_text);
 
         let other_key_file = external_dir.path().join("key");
         assert!(
@@ -187,15 +189,15 @@ mod tests {
                 .to_string()
                 .contains("failed to read the master key")
         );
-        fs::write(&other_key_file, &contents).unwrap();
+        fs::write(&other_key_file, &key_text).unwrap();
         assert_eq!(resolve(Some(&other_key_file)).unwrap(), other_key_file);
         // Simulate the configuration left by a previous start.
-        fs::create_dir(root.path().join("gateway-1")).unwrap();
+        fs::create_dir(cluster_dir.path().join("gateway-1")).unwrap();
         let text = format!(
             "master_key_file = {:?}\n",
             other_key_file.display().to_string()
         );
-        fs::write(root.path().join("gateway-1/config.toml"), text).unwrap();
+        fs::write(cluster_dir.path().join("gateway-1/config.toml"), text).unwrap();
         assert_eq!(resolve(None).unwrap(), other_key_file);
         assert_eq!(resolve(Some(&default_path)).unwrap(), default_path);
     }
@@ -203,37 +205,37 @@ mod tests {
     #[test]
     fn master_key_follows_a_moved_or_copied_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let [old_root, new_root, outside_key_file] =
+        let [old_cluster_dir, new_cluster_dir, outside_key_file] =
             ["old", "new", "outside.key"].map(|name| dir.path().join(name));
-        for root in [&old_root, &new_root] {
-            fs::create_dir_all(root.join("gateway-1")).unwrap();
-            create_master_key(&root.join("master.key")).unwrap();
-            create_master_key(&root.join("other.key")).unwrap();
+        for cluster_dir in [&old_cluster_dir, &new_cluster_dir] {
+            fs::create_dir_all(cluster_dir.join("gateway-1")).unwrap();
+            create_master_key(&cluster_dir.join("master.key")).unwrap();
+            create_master_key(&cluster_dir.join("other.key")).unwrap();
         }
         create_master_key(&outside_key_file).unwrap();
         let resolve_with_last_key_file = |previous_key_file: &Path| {
-            let cluster_key_file = old_root.join("cluster.key");
+            let cluster_key_file = old_cluster_dir.join("cluster.key");
             let text = format!(
                 "master_key_file = {previous_key_file:?}\n[cluster]\nid = '5f'\nkey_file = \
                  {cluster_key_file:?}\nmetadata = []\n"
             );
-            fs::write(new_root.join("gateway-1/config.toml"), text).unwrap();
-            resolve_master_key_file(&new_root, None).map(Option::unwrap)
+            fs::write(new_cluster_dir.join("gateway-1/config.toml"), text).unwrap();
+            ensure_master_key_file(&new_cluster_dir, None).map(Option::unwrap)
         };
         assert_eq!(
-            resolve_with_last_key_file(&old_root.join("master.key")).unwrap(),
-            new_root.join("master.key"),
+            resolve_with_last_key_file(&old_cluster_dir.join("master.key")).unwrap(),
+            new_cluster_dir.join("master.key"),
             "a copied directory should use its own master key file"
         );
-        fs::remove_dir_all(&old_root).unwrap();
+        fs::remove_dir_all(&old_cluster_dir).unwrap();
         assert_eq!(
-            resolve_with_last_key_file(&old_root.join("master.key")).unwrap(),
-            new_root.join("master.key"),
+            resolve_with_last_key_file(&old_cluster_dir.join("master.key")).unwrap(),
+            new_cluster_dir.join("master.key"),
             "a moved directory should use the master key file at its new location"
         );
         assert_eq!(
-            resolve_with_last_key_file(&old_root.join("other.key")).unwrap(),
-            new_root.join("other.key")
+            resolve_with_last_key_file(&old_cluster_dir.join("other.key")).unwrap(),
+            new_cluster_dir.join("other.key")
         );
         assert_eq!(
             resolve_with_last_key_file(&outside_key_file).unwrap(),

@@ -9,11 +9,12 @@ use tenfour_node::store::SUPERBLOCK_FILE_NAME;
 
 /// Counts the nodes whose disk has a superblock. A node writes its superblock only after the
 /// cluster is bootstrapped.
-pub fn initialized_node_count(root: &Path, node_names: &[String]) -> usize {
+pub fn initialized_node_count(cluster_dir: &Path, node_names: &[String]) -> usize {
     node_names
         .iter()
         .filter(|name| {
-            root.join(name)
+            cluster_dir
+                .join(name)
                 .join("target")
                 .join(SUPERBLOCK_FILE_NAME)
                 .exists()
@@ -24,18 +25,18 @@ pub fn initialized_node_count(root: &Path, node_names: &[String]) -> usize {
 /// Fails if every replica's metadata is missing while some nodes still have initialized disks.
 /// Bootstrapping again would create a cluster that knows none of their shards. Does blocking I/O.
 pub fn ensure_metadata_not_lost(
-    root: &Path,
+    cluster_dir: &Path,
     replica_names: &[String],
     node_names: &[String],
 ) -> Result<()> {
-    let initialized_count = initialized_node_count(root, node_names);
+    let initialized_count = initialized_node_count(cluster_dir, node_names);
     // If a metadata store cannot be read, do not assume that it is missing.
-    let is_missing =
-        |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
-    if initialized_count == 0 || !replica_names.iter().all(is_missing) {
+    let is_replica_data_missing =
+        |name: &String| is_uninitialised(&cluster_dir.join(name).join("data")).unwrap_or(false);
+    if initialized_count == 0 || !replica_names.iter().all(is_replica_data_missing) {
         return Ok(());
     }
-    let dir = root.display();
+    let dir = cluster_dir.display();
     bail!(
         "{dir}: the metadata of this cluster is missing (no data in {}), but {initialized_count} \
          nodes still hold object data. A new metadata service would not know any of the objects. \
@@ -80,19 +81,20 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let (replica_names, node_names) = (make_names("meta"), make_names("node"));
-        let check = || ensure_metadata_not_lost(dir.path(), &replica_names, &node_names);
-        check().unwrap();
+        let check_metadata_not_lost =
+            || ensure_metadata_not_lost(dir.path(), &replica_names, &node_names);
+        check_metadata_not_lost().unwrap();
         let disk_dir = dir.path().join("node-2/target");
         std::fs::create_dir_all(&disk_dir).unwrap();
-        check().unwrap();
+        check_metadata_not_lost().unwrap();
         std::fs::write(disk_dir.join(SUPERBLOCK_FILE_NAME), b"x").unwrap();
-        let error_text = check().unwrap_err().to_string();
+        let error_text = check_metadata_not_lost().unwrap_err().to_string();
         assert!(
             error_text.contains("no data in meta-1, meta-2, meta-3")
                 && error_text.contains("1 nodes still hold"),
             "{error_text}"
         );
         std::fs::create_dir_all(dir.path().join("meta-3/data/log")).unwrap();
-        check().unwrap();
+        check_metadata_not_lost().unwrap();
     }
 }

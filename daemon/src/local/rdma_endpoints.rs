@@ -11,18 +11,21 @@ pub struct RdmaEndpoints {
     /// address belongs to an RDMA device.
     pub address: SocketAddr,
     /// Unix socket for clients on this host (the `shm` transport).
-    pub socket: PathBuf,
+    pub socket_path: PathBuf,
 }
 
 impl RdmaEndpoints {
     /// Returns the value of the gateway's `rdma_listen` option.
     pub fn to_listen_option(&self) -> Vec<String> {
-        vec![self.address.to_string(), self.socket.display().to_string()]
+        vec![
+            self.address.to_string(),
+            self.socket_path.display().to_string(),
+        ]
     }
 
     /// Formats the endpoints in the syntax that clients use.
     pub fn to_client_string(&self) -> String {
-        format!("tcp:{}  shm:{}", self.address, self.socket.display())
+        format!("tcp:{}  shm:{}", self.address, self.socket_path.display())
     }
 }
 
@@ -40,7 +43,7 @@ pub fn rdma_endpoints(
             first_address.ip(),
             first_address.port().saturating_add(offset),
         ),
-        socket: socket_dir.join(name).with_extension("s3"),
+        socket_path: socket_dir.join(name).with_extension("s3"),
     };
     (0..)
         .zip(gateway_names)
@@ -54,10 +57,10 @@ mod tests {
 
     #[test]
     fn ports_increment_and_sockets_are_named_after_gateways() {
-        let names = ["gateway-1".to_owned(), "gateway-2".to_owned()];
+        let gateway_names = ["gateway-1".to_owned(), "gateway-2".to_owned()];
         let first_address = "127.0.0.1:9100".parse().unwrap();
-        assert_eq!(rdma_endpoints(None, &names, Path::new("/run")), []);
-        let endpoints = rdma_endpoints(Some(first_address), &names, Path::new("/run"));
+        assert_eq!(rdma_endpoints(None, &gateway_names, Path::new("/run")), []);
+        let endpoints = rdma_endpoints(Some(first_address), &gateway_names, Path::new("/run"));
         assert_eq!(
             endpoints[1].to_listen_option(),
             ["127.0.0.1:9101", "/run/gateway-2.s3"]

@@ -11,15 +11,15 @@ use tenfour_metadata::restore::has_unfinished_restore;
 
 /// Fails if a metadata restore was interrupted, because it may have replaced only some of the
 /// replicas.
-pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result<()> {
+pub fn ensure_no_unfinished_restore(cluster_dir: &Path, replica_count: usize) -> Result<()> {
     if (1..=replica_count as u64)
-        .any(|replica_id| has_unfinished_restore(&meta_dir(root, replica_id)))
+        .any(|replica_id| has_unfinished_restore(&meta_dir(cluster_dir, replica_id)))
     {
         bail!(
             "a metadata restore was interrupted. Run `tenfour admin restore-metadata --data {}` \
              again. If meta-*/data exists for every replica, you can instead remove \
              meta-*/data.restoring.",
-            root.display()
+            cluster_dir.display()
         );
     }
     Ok(())
@@ -27,25 +27,29 @@ pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result
 
 /// The directory of a stopped cluster, locked so that the cluster cannot start.
 pub struct StoppedCluster {
-    root: PathBuf,
+    cluster_dir: PathBuf,
     plan: Plan,
-    _lock: File,
+    _dir_lock: File,
 }
 
 impl StoppedCluster {
-    pub fn lock(root: &Path) -> Result<Self> {
-        let root = root.canonicalize().with_path(root)?;
+    pub fn lock(cluster_dir: &Path) -> Result<Self> {
+        let cluster_dir = cluster_dir.canonicalize().with_path(cluster_dir)?;
         Ok(Self {
-            plan: config::read(&root.join("cluster.toml"))?,
-            _lock: lock_cluster_dir(&root)?,
-            root,
+            plan: config::read_toml_file(&cluster_dir.join("cluster.toml"))?,
+            _dir_lock: lock_cluster_dir(&cluster_dir)?,
+            cluster_dir,
         })
     }
 
     /// Returns the id, address and data directory of each metadata replica.
-    pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
+    pub fn replica_locations(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
         let with_data_dir = |(replica_id, address): (u64, &SocketAddr)| {
-            (replica_id, *address, meta_dir(&self.root, replica_id))
+            (
+                replica_id,
+                *address,
+                meta_dir(&self.cluster_dir, replica_id),
+            )
         };
         (1..).zip(&self.plan.metadata).map(with_data_dir).collect()
     }
@@ -55,7 +59,7 @@ impl StoppedCluster {
         self.plan
             .node_ids()
             .into_iter()
-            .map(|node_id| disk_dir(&self.root, node_id))
+            .map(|node_id| disk_dir(&self.cluster_dir, node_id))
             .collect()
     }
 }

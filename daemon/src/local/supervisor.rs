@@ -26,7 +26,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_BYTES: u64 = 4096;
 /// Initial and maximum restart delay. The delay doubles with each restart, and resets once the
 /// process has run for a minute.
-const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const RESTART_BACKOFF_MIN_MAX: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(10));
 
 /// Environment variable that names a wrapper program through which each process is started. The
 /// wrapper's arguments are the process's name followed by the command line to execute. The test
@@ -50,7 +51,7 @@ pub struct ProcessSpec {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum State {
+enum ProcessState {
     Starting,
     Ready {
         pid: u32,
@@ -71,43 +72,43 @@ enum ControlMessage {
 }
 
 /// Handle to a supervised process.
-pub struct Process {
+pub struct SupervisedProcess {
     pub name: String,
     restart_on_exit: bool,
     control_tx: mpsc::Sender<ControlMessage>,
-    state: watch::Receiver<State>,
+    state_rx: watch::Receiver<ProcessState>,
 }
 
-impl Process {
+impl SupervisedProcess {
     /// Starts the process and its supervisor task.
     pub fn spawn(spec: ProcessSpec) -> Self {
-        let (control_tx, control_receiver) = mpsc::channel(8);
-        let (state_sender, state_rx) = watch::channel(State::Starting);
+        let (control_tx, control_rx) = mpsc::channel(8);
+        let (state_tx, state_rx) = watch::channel(ProcessState::Starting);
         let (name, restart_on_exit) = (spec.name.clone(), spec.restart_on_exit);
-        let saved_config = spec
+        let saved_config_file = spec
             .config_file_to_restore
             .clone()
             .and_then(|path| std::fs::read_to_string(&path).ok().map(|text| (path, text)));
         tokio::spawn(
             Supervisor {
                 spec,
-                saved_config_file: saved_config,
-                state_tx: state_sender,
+                saved_config_file,
+                state_tx,
             }
-            .run(control_receiver),
+            .run(control_rx),
         );
         Self {
             name,
             restart_on_exit,
             control_tx,
-            state: state_rx,
+            state_rx,
         }
     }
 
     /// Returns the process id if the process is ready.
     pub fn pid(&self) -> Option<u32> {
-        match *self.state.borrow() {
-            State::Ready { pid } => Some(pid),
+        match *self.state_rx.borrow() {
+            ProcessState::Ready { pid } => Some(pid),
             _ => None,
         }
     }
@@ -116,19 +117,19 @@ impl Process {
     /// and will not be restarted. After a timeout, the error includes the reason for the process's
     /// last exit.
     pub async fn wait_ready(&self, max_wait: Duration) -> Result<u32> {
-        let mut state_rx = self.state.clone();
+        let mut state_rx = self.state_rx.clone();
         let mut last_exit_reason = None;
         let wait_until_ready = async {
             loop {
                 match state_rx.borrow_and_update().clone() {
-                    State::Ready { pid } => return Ok(pid),
-                    State::Died { reason } if !self.restart_on_exit => {
+                    ProcessState::Ready { pid } => return Ok(pid),
+                    ProcessState::Died { reason } if !self.restart_on_exit => {
                         bail!("{} exited: {reason}", self.name)
                     }
-                    State::Died {
+                    ProcessState::Died {
                         reason: exit_reason,
                     } => last_exit_reason = Some(exit_reason),
-                    State::Starting | State::Stopped => {}
+                    ProcessState::Starting | ProcessState::Stopped => {}
                 }
                 state_rx.changed().await.with_context(|| {
                     format!(
@@ -184,7 +185,7 @@ impl Process {
 struct Supervisor {
     spec: ProcessSpec,
     saved_config_file: Option<(PathBuf, String)>,
-    state_tx: watch::Sender<State>,
+    state_tx: watch::Sender<ProcessState>,
 }
 
 enum ExitCause {
@@ -193,20 +194,20 @@ enum ExitCause {
 }
 
 impl Supervisor {
-    async fn run(self, mut control_receiver: mpsc::Receiver<ControlMessage>) {
-        let mut backoff = RESTART_BACKOFF.0;
+    async fn run(self, mut control_rx: mpsc::Receiver<ControlMessage>) {
+        let mut backoff = RESTART_BACKOFF_MIN_MAX.0;
         loop {
             let started_at = Instant::now();
-            let cause = match self.launch() {
+            let cause = match self.spawn_child() {
                 Ok((child, log_offset)) => {
-                    self.supervise_until_exit(child, log_offset, &mut control_receiver)
+                    self.supervise_until_exit(child, log_offset, &mut control_rx)
                         .await
                 }
                 Err(error) => ExitCause::Unexpected(format!("{error:#}")),
             };
             let should_restart = match cause {
                 ExitCause::Requested => {
-                    self.state_tx.send_replace(State::Stopped);
+                    self.state_tx.send_replace(ProcessState::Stopped);
                     false
                 }
                 ExitCause::Unexpected(reason) => {
@@ -215,25 +216,25 @@ impl Supervisor {
                         reason,
                         "a process exited unexpectedly"
                     );
-                    self.state_tx.send_replace(State::Died { reason });
+                    self.state_tx.send_replace(ProcessState::Died { reason });
                     self.spec.restart_on_exit
                 }
             };
             backoff = if started_at.elapsed() > Duration::from_secs(60) {
-                RESTART_BACKOFF.0
+                RESTART_BACKOFF_MIN_MAX.0
             } else {
                 backoff
             };
-            if !wait_for_start(&mut control_receiver, should_restart.then_some(backoff)).await {
+            if !wait_for_start(&mut control_rx, should_restart.then_some(backoff)).await {
                 return;
             }
-            backoff = (backoff * 2).min(RESTART_BACKOFF.1);
-            self.state_tx.send_replace(State::Starting);
+            backoff = (backoff * 2).min(RESTART_BACKOFF_MIN_MAX.1);
+            self.state_tx.send_replace(ProcessState::Starting);
         }
     }
 
     /// Spawns the child. Also returns the log file offset at which this run's output begins.
-    fn launch(&self) -> Result<(Child, u64)> {
+    fn spawn_child(&self) -> Result<(Child, u64)> {
         if let Some((path, text)) = self
             .saved_config_file
             .as_ref()
@@ -251,17 +252,22 @@ impl Supervisor {
         let log_file =
             log_file.with_context(|| format!("failed to open {}", self.spec.log_path.display()))?;
         let log_offset = log_file.metadata().with_path(&self.spec.log_path)?.len();
-        let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
-        let child = build_command(std::env::var_os(LAUNCHER_ENV_VAR), &self.spec.name, program)
-            .args(&self.spec.arguments)
-            .envs(disable_huge_pages_env_var(&self.spec.arguments))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log_file)
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .with_context(|| format!("failed to start {}", self.spec.name))?;
+        let executable_path =
+            std::env::current_exe().context("failed to locate the tenfour executable")?;
+        let child = build_command(
+            std::env::var_os(LAUNCHER_ENV_VAR),
+            &self.spec.name,
+            executable_path,
+        )
+        .args(&self.spec.arguments)
+        .envs(disable_huge_pages_env_var(&self.spec.arguments))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(log_file)
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .with_context(|| format!("failed to start {}", self.spec.name))?;
         Ok((child, log_offset))
     }
 
@@ -269,7 +275,7 @@ impl Supervisor {
         &self,
         mut child: Child,
         log_offset: u64,
-        control_receiver: &mut mpsc::Receiver<ControlMessage>,
+        control_rx: &mut mpsc::Receiver<ControlMessage>,
     ) -> ExitCause {
         let pid = child.id().unwrap_or(0);
         // Take stdin out of the child, because `Child::wait` would close it.
@@ -285,22 +291,22 @@ impl Supervisor {
                     return ExitCause::Unexpected(format!("{exit_status}; {}", describe_last_log_line(&self.spec.log_path, log_offset)));
                 }
                 line = next_line_or_pending(&mut stdout_lines) => match line {
-                    Some(line) if line == READY_LINE => { self.state_tx.send_replace(State::Ready { pid }); }
+                    Some(line) if line == READY_LINE => { self.state_tx.send_replace(ProcessState::Ready { pid }); }
                     Some(_) => {}
                     None => stdout_lines = None,
                 },
-                control = control_receiver.recv() => match control {
+                control = control_rx.recv() => match control {
                     Some(ControlMessage::Start) => {}
                     Some(ControlMessage::Kill(done_sender)) => {
                         let _ = child.kill().await;
-                        self.state_tx.send_replace(State::Stopped);
+                        self.state_tx.send_replace(ProcessState::Stopped);
                         let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
                     Some(ControlMessage::Stop(done_sender)) => {
                         drop(stdin.take());
                         self.wait_or_kill(&mut child).await;
-                        self.state_tx.send_replace(State::Stopped);
+                        self.state_tx.send_replace(ProcessState::Stopped);
                         let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
@@ -342,12 +348,16 @@ fn disable_huge_pages_env_var(arguments: &[String]) -> Option<(&'static str, &'s
         .then_some((HUGE_PAGES_ENV_VAR, "0"))
 }
 
-fn build_command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Command {
+fn build_command(
+    launcher: Option<OsString>,
+    process_name: &str,
+    executable_path: PathBuf,
+) -> Command {
     let Some(launcher) = launcher else {
-        return Command::new(program);
+        return Command::new(executable_path);
     };
     let mut command = Command::new(launcher);
-    command.arg(name).arg(program);
+    command.arg(process_name).arg(executable_path);
     command
 }
 
@@ -360,24 +370,24 @@ async fn next_line_or_pending<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits until the process should be started again: on `ControlMessage::Start`, or after `backoff`
+/// Waits until the process should be started again: on `ControlMessage::Start`, or after `restart_delay`
 /// if it is set. A `Kill` or `Stop` message cancels the automatic restart. Returns `false` if the
 /// control channel is closed.
 async fn wait_for_start(
-    control_receiver: &mut mpsc::Receiver<ControlMessage>,
-    backoff: Option<Duration>,
+    control_rx: &mut mpsc::Receiver<ControlMessage>,
+    restart_delay: Option<Duration>,
 ) -> bool {
-    let mut backoff = backoff;
+    let mut backoff = restart_delay;
     loop {
-        let backoff_timer = async {
+        let restart_timer = async {
             match backoff {
-                Some(backoff) => sleep(backoff).await,
+                Some(delay) => sleep(delay).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            () = backoff_timer => return true,
-            control = control_receiver.recv() => match control {
+            () = restart_timer => return true,
+            control = control_rx.recv() => match control {
                 Some(ControlMessage::Start) => return true,
                 Some(ControlMessage::Kill(done_sender) | ControlMessage::Stop(done_sender)) => {
                     backoff = None;
@@ -392,17 +402,17 @@ async fn wait_for_start(
 /// Describes the last log line after `log_offset`, which usually says why the process exited. Bytes
 /// before `log_offset` belong to a previous run.
 fn describe_last_log_line(log_file_path: &Path, log_offset: u64) -> String {
-    let (tail, log_path) = (
+    let (tail, display_path) = (
         read_tail(log_file_path, log_offset).unwrap_or_default(),
         log_file_path.display(),
     );
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
-        Some(line) => format!("{log_path} ends with: {}", line.trim()),
-        None => format!("it wrote nothing to {log_path}"),
+        Some(line) => format!("{display_path} ends with: {}", line.trim()),
+        None => format!("it wrote nothing to {display_path}"),
     };
     match free_bytes(log_file_path) {
         Ok(available_bytes) if available_bytes < LOG_TAIL_BYTES => {
-            format!("{summary}; the file system of {log_path} is full")
+            format!("{summary}; the file system of {display_path} is full")
         }
         _ => summary,
     }
@@ -412,9 +422,9 @@ fn read_tail(log_path: &Path, log_offset: u64) -> std::io::Result<String> {
     let mut file = File::open(log_path)?;
     let length = file.metadata()?.len();
     // If the log is shorter than `log_offset`, it was truncated, and all of it belongs to this run.
-    let start = if length < log_offset { 0 } else { log_offset };
+    let run_start_offset = if length < log_offset { 0 } else { log_offset };
     file.seek(SeekFrom::Start(
-        length.saturating_sub(LOG_TAIL_BYTES).max(start),
+        length.saturating_sub(LOG_TAIL_BYTES).max(run_start_offset),
     ))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
-use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
+use tenfour_types::metrics::{
+    BUCKET_BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics,
+};
 
 /// Histogram snapshots, one per label set, that are encoded as one Prometheus metric family.
 #[derive(Debug)]
@@ -15,7 +17,7 @@ struct HistogramFamily(Vec<(Labels, HistogramSnapshot)>);
 
 impl EncodeMetric for HistogramFamily {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let upper_bounds_seconds = BOUNDS_MICROS
+        let upper_bounds_seconds = BUCKET_BOUNDS_MICROS
             .iter()
             .map(|micros| *micros as f64 / 1e6)
             .chain([f64::INFINITY]);
@@ -57,9 +59,9 @@ impl MetricsPage {
     }
 
     /// Adds the request metrics of each gateway. Each entry is a gateway's name and its metrics.
-    pub fn add_request_metrics(&mut self, gateways: &[(String, RequestMetrics)]) {
+    pub fn add_request_metrics(&mut self, gateway_metrics: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway_name: &String| vec![("gateway", gateway_name.clone())];
-        let durations = gateways.iter().flat_map(|(gateway, metrics)| {
+        let duration_histograms = gateway_metrics.iter().flat_map(|(gateway, metrics)| {
             metrics.requests.iter().map(move |request_series| {
                 let mut labels = gateway_labels(gateway);
                 labels.push(("operation", request_series.operation.clone()));
@@ -69,8 +71,12 @@ impl MetricsPage {
             })
         });
         let help = "Time from the request headers to the last byte of the response";
-        self.add_histograms("gateway_request_duration_seconds", help, durations);
-        let transfer_series: Vec<_> = gateways
+        self.add_histograms(
+            "gateway_request_duration_seconds",
+            help,
+            duration_histograms,
+        );
+        let transfer_series: Vec<_> = gateway_metrics
             .iter()
             .flat_map(|(gateway, metrics)| {
                 metrics.flows.iter().map(move |transfer_metrics| {
@@ -82,10 +88,14 @@ impl MetricsPage {
             })
             .collect();
         let help = "Time from the request headers to the first byte of the response";
-        let first_byte_times = transfer_series.iter().map(|(labels, transfer_metrics)| {
+        let first_byte_histograms = transfer_series.iter().map(|(labels, transfer_metrics)| {
             (labels.clone(), transfer_metrics.first_byte.clone())
         });
-        self.add_histograms("gateway_request_first_byte_seconds", help, first_byte_times);
+        self.add_histograms(
+            "gateway_request_first_byte_seconds",
+            help,
+            first_byte_histograms,
+        );
         let received_bytes = transfer_series
             .iter()
             .map(|(labels, transfer_metrics)| (labels.clone(), transfer_metrics.received as f64));
@@ -102,7 +112,7 @@ impl MetricsPage {
             "Response body bytes sent",
             sent_bytes,
         );
-        let error_counts = gateways.iter().flat_map(|(gateway, metrics)| {
+        let error_counts = gateway_metrics.iter().flat_map(|(gateway, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
                 let mut labels = gateway_labels(gateway);
                 labels.push(("code", code.clone()));
@@ -111,12 +121,12 @@ impl MetricsPage {
         });
         let help = "Failed requests by error code, or by HTTP status if the response had no body";
         self.add_counters("gateway_request_errors", help, error_counts);
-        self.add_bucket_request_metrics(gateways);
+        self.add_bucket_request_metrics(gateway_metrics);
     }
 
-    fn add_bucket_request_metrics(&mut self, gateways: &[(String, RequestMetrics)]) {
+    fn add_bucket_request_metrics(&mut self, gateway_metrics: &[(String, RequestMetrics)]) {
         let bucket_series = || {
-            gateways.iter().flat_map(|(gateway, metrics)| {
+            gateway_metrics.iter().flat_map(|(gateway, metrics)| {
                 metrics.buckets.iter().map(move |(bucket, metrics)| {
                     (
                         vec![("gateway", gateway.clone()), ("bucket", bucket.clone())],
@@ -128,10 +138,14 @@ impl MetricsPage {
         if bucket_series().next().is_none() {
             return;
         }
-        let help =
-            "Request duration per bucket, for at most as many buckets as the `metrics_buckets` option allows";
-        let durations = bucket_series().map(|(labels, metrics)| (labels, metrics.times.clone()));
-        self.add_histograms("gateway_bucket_request_duration_seconds", help, durations);
+        let help = "Request duration per bucket, for at most as many buckets as the `metrics_buckets` option allows";
+        let duration_histograms =
+            bucket_series().map(|(labels, metrics)| (labels, metrics.times.clone()));
+        self.add_histograms(
+            "gateway_bucket_request_duration_seconds",
+            help,
+            duration_histograms,
+        );
         let per_bucket_values = |read_field: fn(&BucketMetrics) -> u64| {
             bucket_series()
                 .map(|(labels, metrics)| (labels, read_field(metrics) as f64))
@@ -220,25 +234,27 @@ impl MetricsPage {
     }
 
     /// Adds the flush and commit latencies of each metadata replica.
-    pub fn add_replica_latencies(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
+    pub fn add_replica_latencies(&mut self, metrics_by_replica_id: &BTreeMap<u64, ReplicaMetrics>) {
         let replica_label = |replica_id: &u64| ("replica", replica_id.to_string());
-        let flush_histograms = replicas.iter().map(|(replica_id, metrics)| {
+        let flush_histograms = metrics_by_replica_id.iter().map(|(replica_id, metrics)| {
             (vec![replica_label(replica_id)], metrics.flushes.clone())
         });
         let help = "Time a metadata replica takes to write and flush its log";
         self.add_histograms("metadata_log_flush_seconds", help, flush_histograms);
-        let commit_histograms = replicas.iter().flat_map(|(replica_id, metrics)| {
-            let groups_with_commits = metrics
-                .commits
-                .iter()
-                .filter(|(_, histogram)| histogram.count() > 0);
-            groups_with_commits.map(move |(group_id, histogram)| {
-                (
-                    vec![replica_label(replica_id), ("group", group_id.0.to_string())],
-                    histogram.clone(),
-                )
-            })
-        });
+        let commit_histograms = metrics_by_replica_id
+            .iter()
+            .flat_map(|(replica_id, metrics)| {
+                let groups_with_commits = metrics
+                    .commits
+                    .iter()
+                    .filter(|(_, histogram)| histogram.count() > 0);
+                groups_with_commits.map(move |(group_id, histogram)| {
+                    (
+                        vec![replica_label(replica_id), ("group", group_id.0.to_string())],
+                        histogram.clone(),
+                    )
+                })
+            });
         let help = "Time until a command is committed by a majority of replicas, as measured by the metadata group's leader";
         self.add_histograms("metadata_commit_seconds", help, commit_histograms);
     }
@@ -249,15 +265,15 @@ mod tests {
     use super::*;
     use std::time::Duration;
     use tenfour_ops::counters::{
-        CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
+        CompletedRequest, MetricsOperation, RequestCounters, RequestTransport, SlowRequest,
     };
     use tenfour_types::metrics::Histogram;
     use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
     /// Returns the value of one sample. `name_with_labels` must be the metric's name and labels,
     /// exactly as they appear on the page.
-    fn find_metric_value(page: &str, name_with_labels: &str) -> Option<f64> {
-        page.lines().find_map(|line| {
+    fn find_metric_value(page_text: &str, name_with_labels: &str) -> Option<f64> {
+        page_text.lines().find_map(|line| {
             line.strip_prefix(name_with_labels)?
                 .strip_prefix(' ')?
                 .parse()
@@ -269,25 +285,25 @@ mod tests {
     fn request_metrics_have_all_labels() {
         let request_counters = RequestCounters::default();
         request_counters.set_bucket_limit(1);
-        let bucket_counters = request_counters.bucket_counters("b", |_| true);
+        let bucket_counters = request_counters.ensure_bucket_counters("b", |_| true);
         let request = CompletedRequest {
-            operation: Operation::GetObject,
+            operation: MetricsOperation::GetObject,
             transport: RequestTransport::Http,
             status: Some(404),
-            error: Some("NoSuchKey"),
+            error_code: Some("NoSuchKey"),
             time_to_first_byte: Some(Duration::from_micros(900)),
             duration: Duration::from_millis(3),
             bytes_received: 0,
             bytes_sent: 300,
-            bucket: bucket_counters.as_deref(),
+            bucket_counters: bucket_counters.as_deref(),
         };
         request_counters.record(&request, SlowRequest::default);
         let mut page = MetricsPage::default();
         page.add_request_metrics(&[("g\"1".to_owned(), request_counters.metrics())]);
-        let page = page.into_text();
+        let page_text = page.into_text();
         let metric_value = |name_suffix: &str, labels: &str| {
             find_metric_value(
-                &page,
+                &page_text,
                 &format!("tenfour_gateway_{name_suffix}{{gateway=\"g\\\"1\",{labels}}}"),
             )
         };
@@ -295,12 +311,12 @@ mod tests {
         assert_eq!(
             metric_value("request_duration_seconds_count", get_object_labels),
             Some(1.0),
-            "{page}"
+            "{page_text}"
         );
         let histogram_bucket_value = |upper_bound: &str| {
             let labels = format!("le=\"{upper_bound}\",gateway=\"g\\\"1\",{get_object_labels}");
             find_metric_value(
-                &page,
+                &page_text,
                 &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"),
             )
         };
@@ -311,7 +327,7 @@ mod tests {
                 histogram_bucket_value("+Inf")
             ),
             (Some(0.0), Some(1.0), Some(1.0)),
-            "{page}"
+            "{page_text}"
         );
         assert_eq!(
             metric_value(
@@ -334,7 +350,7 @@ mod tests {
     fn slow_disk_and_replica_show_in_metrics() {
         let histogram = Histogram::default();
         histogram.record(Duration::from_millis(200));
-        let disk = DiskMetrics {
+        let disk_metrics = DiskMetrics {
             disk: DiskId(70),
             flushes: histogram.snapshot(),
             busy_ms: 1500,
@@ -342,47 +358,50 @@ mod tests {
             ..DiskMetrics::default()
         };
         let status = ClusterStatus {
-            disk_metrics: [(NodeId(7), vec![disk])].into(),
+            disk_metrics: [(NodeId(7), vec![disk_metrics])].into(),
             ..ClusterStatus::default()
         };
-        let replica = ReplicaMetrics {
+        let replica_metrics = ReplicaMetrics {
             flushes: histogram.snapshot(),
             commits: vec![(MetaGroupId(1), histogram.snapshot())],
         };
         let mut page = MetricsPage::default();
         page.add_disk_io_metrics(&status);
-        page.add_replica_latencies(&[(3, replica)].into());
-        let page = page.into_text();
+        page.add_replica_latencies(&[(3, replica_metrics)].into());
+        let page_text = page.into_text();
         let disk_labels = "{node=\"7\",target=\"70\"}";
         assert_eq!(
             find_metric_value(
-                &page,
+                &page_text,
                 &format!("tenfour_target_flush_seconds_sum{disk_labels}")
             ),
             Some(0.2),
-            "{page}"
+            "{page_text}"
         );
         assert_eq!(
-            find_metric_value(&page, &format!("tenfour_target_busy_seconds{disk_labels}")),
+            find_metric_value(
+                &page_text,
+                &format!("tenfour_target_busy_seconds{disk_labels}")
+            ),
             Some(1.5)
         );
         assert_eq!(
             find_metric_value(
-                &page,
+                &page_text,
                 &format!("tenfour_target_unread_segments{disk_labels}")
             ),
             Some(9.0)
         );
         assert_eq!(
             find_metric_value(
-                &page,
+                &page_text,
                 "tenfour_metadata_log_flush_seconds_count{replica=\"3\"}"
             ),
             Some(1.0)
         );
         assert_eq!(
             find_metric_value(
-                &page,
+                &page_text,
                 "tenfour_metadata_commit_seconds_sum{replica=\"3\",group=\"1\"}"
             ),
             Some(0.2)

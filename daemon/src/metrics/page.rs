@@ -18,11 +18,11 @@ use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::imports::ImportStatus;
 use tenfour_report::lifecycle::LifecycleProgress;
-use tenfour_report::model::Health;
-use tenfour_report::replication::{BucketReplication, ReplicationByBucket};
+use tenfour_report::model::ClusterHealth;
+use tenfour_report::replication::{BucketReplicationStatus, ReplicationByBucket};
 use tenfour_report::space::{SpaceUsage, free_object_capacity};
 use tenfour_report::usage::BucketUsageReport;
-use tenfour_report::verdict::{State, Verdict};
+use tenfour_report::verdict::{Severity, Verdict};
 
 pub(super) type Labels = Vec<(&'static str, String)>;
 type GaugeFamily = Family<Labels, Gauge<f64, AtomicU64>>;
@@ -45,10 +45,10 @@ impl MetricsPage {
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels, f64)>,
+        samples: impl IntoIterator<Item = (Labels, f64)>,
     ) {
         let family = GaugeFamily::default();
-        for (labels, value) in values {
+        for (labels, value) in samples {
             family.get_or_create(&labels).set(value);
         }
         self.0.register(format!("tenfour_{name}"), help, family);
@@ -63,10 +63,10 @@ impl MetricsPage {
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (Labels, f64)>,
+        samples: impl IntoIterator<Item = (Labels, f64)>,
     ) {
         let family = CounterFamily::default();
-        for (labels, value) in values {
+        for (labels, value) in samples {
             family.get_or_create(&labels).inc_by(value);
         }
         self.0.register(format!("tenfour_{name}"), help, family);
@@ -79,17 +79,17 @@ impl MetricsPage {
              are present";
         self.add_gauge("metadata_answers", help, f64::from(u8::from(is_up)));
         if !is_up {
-            self.add_health_state(State::Critical);
+            self.add_health_state(Severity::Critical);
         }
     }
 
-    fn add_health_state(&mut self, state: State) {
+    fn add_health_state(&mut self, state: Severity) {
         let help = "The health that `tenfour status` reports: 0 ok, 1 warning, 2 critical";
         self.add_gauge("health_state", help, f64::from(state as u8));
     }
 
-    /// Adds all metrics that are computed from the cluster's `Health`.
-    pub fn add_health(&mut self, health: &Health) {
+    /// Adds all metrics that are computed from the cluster's `ClusterHealth`.
+    pub fn add_health(&mut self, health: &ClusterHealth) {
         self.add_health_state(Verdict::new(health).worst_severity);
         self.add_nodes(&health.status, &health.effective_map);
         self.add_disk_usage(&health.status);
@@ -99,7 +99,7 @@ impl MetricsPage {
             self.add_replication(replication);
         }
         self.add_imports(&health.imports);
-        self.add_redundancy(health);
+        self.add_fault_tolerance(health);
     }
 
     /// Adds the age of the newest metadata backup.
@@ -141,7 +141,7 @@ impl MetricsPage {
     /// Adds metrics on the undelivered events of each notification target, which is a destination
     /// for bucket notifications.
     fn add_event_backlogs(&mut self, backlogs: &BTreeMap<String, EventBacklog>) {
-        let samples_of = |read_field: fn(&EventBacklog) -> f64| {
+        let collect_samples = |read_field: fn(&EventBacklog) -> f64| {
             backlogs.iter().map(move |(target_name, backlog)| {
                 (vec![("target", target_name.clone())], read_field(backlog))
             })
@@ -149,19 +149,19 @@ impl MetricsPage {
         self.add_gauges(
             "events_waiting",
             "Events waiting for delivery to a notification target",
-            samples_of(|backlog| backlog.pending_count as f64),
+            collect_samples(|backlog| backlog.pending_count as f64),
         );
         let help = "Events dropped because the notification target's backlog was full or the target rejected them";
         self.add_counters(
             "events_dropped",
             help,
-            samples_of(|backlog| backlog.dropped_count as f64),
+            collect_samples(|backlog| backlog.dropped_count as f64),
         );
         let help = "1 while delivery to a notification target is failing; `tenfour status` shows the error";
         self.add_gauges(
             "event_target_failing",
             help,
-            samples_of(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
+            collect_samples(|backlog| f64::from(u8::from(!backlog.error.is_empty()))),
         );
     }
 
@@ -182,7 +182,7 @@ impl MetricsPage {
             |import| {
                 import
                     .progress
-                    .counted
+                    .count_scan
                     .version_count
                     .saturating_sub(import.progress.copy_scan.version_count)
             },
@@ -195,14 +195,14 @@ impl MetricsPage {
         add_import_gauges(
             "import_interrupted",
             "1 if the import is interrupted by an outage or a quota",
-            |import| u64::from(import.state() == "interrupted"),
+            |import| u64::from(import.state_label() == "interrupted"),
         );
     }
 
     /// Adds the replication backlog metrics of each replicated bucket.
     fn add_replication(&mut self, replication: &ReplicationByBucket) {
         let mut add_bucket_gauges =
-            |name: &str, help: &str, read_field: fn(&BucketReplication) -> u64| {
+            |name: &str, help: &str, read_field: fn(&BucketReplicationStatus) -> u64| {
                 let samples = replication.iter().map(|(bucket, state)| {
                     (vec![("bucket", bucket.clone())], read_field(state) as f64)
                 });
@@ -236,40 +236,43 @@ impl MetricsPage {
     }
 
     /// Adds the usage and quotas of each bucket.
-    pub fn add_bucket_usage(&mut self, buckets: &[BucketUsageReport]) {
-        let samples_of = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
+    pub fn add_bucket_usage(&mut self, bucket_reports: &[BucketUsageReport]) {
+        let collect_samples = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
             let to_sample = |report: &BucketUsageReport| {
                 Some((
                     vec![("bucket", report.bucket.name.to_string())],
                     read_field(report)? as f64,
                 ))
             };
-            buckets.iter().filter_map(to_sample).collect::<Vec<_>>()
+            bucket_reports
+                .iter()
+                .filter_map(to_sample)
+                .collect::<Vec<_>>()
         };
         let help = "Objects in the bucket, including all versions and delete markers";
         self.add_gauges(
             "bucket_objects",
             help,
-            samples_of(|report| Some(report.usage.objects)),
+            collect_samples(|report| Some(report.usage.objects)),
         );
         let help =
             "Bytes in the bucket, including all versions and the parts of incomplete uploads";
         self.add_gauges(
             "bucket_bytes",
             help,
-            samples_of(|report| Some(report.usage.bytes)),
+            collect_samples(|report| Some(report.usage.bytes)),
         );
         let help = "The bucket's object quota, if it has one";
         self.add_gauges(
             "bucket_quota_objects",
             help,
-            samples_of(|report| report.quota.objects),
+            collect_samples(|report| report.quota.max_objects),
         );
         let help = "The bucket's byte quota, if it has one";
         self.add_gauges(
             "bucket_quota_bytes",
             help,
-            samples_of(|report| report.quota.bytes),
+            collect_samples(|report| report.quota.max_bytes),
         );
     }
 
@@ -288,10 +291,10 @@ impl MetricsPage {
         self.add_gauges("metadata_flush_wait_seconds", help, samples);
     }
 
-    fn add_redundancy(&mut self, health: &Health) {
-        let Health {
+    fn add_fault_tolerance(&mut self, health: &ClusterHealth) {
+        let ClusterHealth {
             effective_map,
-            stripes,
+            stripe_redundancy,
             tolerance,
             ..
         } = health;
@@ -304,14 +307,14 @@ impl MetricsPage {
             self.add_gauge(
                 "nodes_that_may_be_lost",
                 help,
-                count_or_minus_one(tolerance.map(|tolerance| tolerance.nodes)),
+                count_or_minus_one(tolerance.map(|tolerance| tolerance.node_losses)),
             );
             let help = "Number of additional disks that can fail without data loss; -1 if some objects are \
                  unreadable now";
             self.add_gauge(
                 "disks_that_may_be_lost",
                 help,
-                count_or_minus_one(tolerance.map(|tolerance| tolerance.disks)),
+                count_or_minus_one(tolerance.map(|tolerance| tolerance.disk_losses)),
             );
         }
         let help = "1 if all stripes that affect the fault tolerance were checked; otherwise the real \
@@ -319,7 +322,7 @@ impl MetricsPage {
         self.add_gauge(
             "stripes_counted_all",
             help,
-            f64::from(u8::from(stripes.has_scanned_all_misplaced)),
+            f64::from(u8::from(stripe_redundancy.has_scanned_all_misplaced)),
         );
         let help = "Number of additional metadata replicas that can fail; -1 if a metadata group is \
              unavailable now";
@@ -475,8 +478,8 @@ impl MetricsPage {
 
     /// Adds one metric family for each counter name that the first gateway reports. Each family has
     /// one sample per gateway.
-    pub fn add_gateway_counters(&mut self, gateways: &[(String, Counters)]) {
-        let counter_names = gateways
+    pub fn add_gateway_counters(&mut self, counters_per_gateway: &[(String, Counters)]) {
+        let counter_names = counters_per_gateway
             .first()
             .into_iter()
             .flat_map(|(_, counters)| counters.keys());
@@ -484,7 +487,7 @@ impl MetricsPage {
             let counter_value =
                 |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
             let scaled_samples = |scale: f64| {
-                let gateway_counters = gateways.iter();
+                let gateway_counters = counters_per_gateway.iter();
                 gateway_counters.map(move |(gateway, counters)| {
                     (
                         vec![("gateway", gateway.clone())],

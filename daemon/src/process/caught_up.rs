@@ -5,7 +5,7 @@ use super::readiness::{NotReadyReason, Readiness};
 use std::convert::Infallible;
 use std::time::Duration;
 use tenfour_metadata::restore::query_running_replicas;
-use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus};
+use tenfour_metadata_client::{GroupStatus, MetadataClientOptions, MetadataStatus};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::time::sleep;
 
@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// has caught up. The local replica is identified by its address, because it gets a new id when it
 /// rejoins after losing its data.
 pub(super) async fn monitor_catch_up(
-    config: &MetadataConfig,
+    config: &MetadataClientOptions,
     own_address: &HostPort,
     readiness: &Readiness,
 ) -> Infallible {
@@ -78,14 +78,14 @@ fn check_caught_up(
             continue;
         }
         let leader_id = status
-            .leader(*group)
+            .leader_id(*group)
             .ok_or(NotReadyReason::NoLeader(group.0))?;
         let own_group_status = own_status.groups.iter().find(|group_status| {
             group_status.group == *group && group_status.leader_id == Some(leader_id)
         });
         let own_group_status = own_group_status.ok_or(NotReadyReason::NotFollowing(group.0))?;
         let previous_leader_status = previous_status
-            .leader(*group)
+            .leader_id(*group)
             .and_then(|_| previous_status.group_status(*group))
             .unwrap_or(leader_status);
         if own_group_status.applied_index
@@ -108,15 +108,15 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::ReplicaStatus;
 
-    fn address(id: u64) -> HostPort {
-        ([127, 0, 0, 1], id as u16).into()
+    fn address(replica_id: u64) -> HostPort {
+        ([127, 0, 0, 1], replica_id as u16).into()
     }
 
     /// Builds the status of two groups, 0 and 1. `applied_indexes` holds a (replica id, applied log
     /// index) pair for each responding replica. Replica 1 leads both groups. The voters are 1 to 3
     /// in group 0, and `group_1_voters` in group 1.
     fn mock_status(applied_indexes: &[(u64, u64)], group_1_voters: &[u64]) -> MetadataStatus {
-        let replica_status = |&(id, applied_index): &(u64, u64)| {
+        let replica_status = |&(replica_id, applied_index): &(u64, u64)| {
             let group_status = |group_id, voters: &[u64]| GroupStatus {
                 group: MetaGroupId(group_id),
                 leader_id: Some(1),
@@ -128,9 +128,9 @@ mod tests {
                 purged_index: 0,
             };
             (
-                address(id),
+                address(replica_id),
                 ReplicaStatus {
-                    replica_id: id,
+                    replica_id,
                     groups: vec![group_status(0, &[1, 2, 3]), group_status(1, group_1_voters)],
                 },
             )
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_is_ready_once_it_reaches_leaders_index_from_previous_poll() {
+    fn follower_is_ready_at_previous_leader_index() {
         let previous_status = mock_status(&[(1, 100), (2, 10)], &[1, 2, 3]);
         let is_ready = |applied_index| {
             check_caught_up(

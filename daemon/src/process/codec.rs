@@ -8,15 +8,15 @@ use tenfour_gateway::Gateway;
 use tenfour_gpu::{Gpu, OffloadPolicy};
 
 /// A gateway's erasure codec, and the GPU that it uses, if any.
-pub struct Encoder {
+pub struct ErasureEncoder {
     codec: Arc<dyn Codec>,
     gpu: Option<Gpu>,
 }
 
 /// Checks that the named codec is available on this machine, so that an error is reported before
 /// any process is started.
-pub fn check_available(name: &str) -> Result<()> {
-    match name {
+pub fn check_codec_available(codec_name: &str) -> Result<()> {
+    match codec_name {
         "auto" | "cpu" => Ok(()),
         "gpu" => Gpu::detect().map(drop).context("cannot use codec = gpu"),
         name => cpu_codec_by_name(name).map(drop),
@@ -25,14 +25,14 @@ pub fn check_available(name: &str) -> Result<()> {
 
 /// Opens the named codec. With `auto`, the GPU is not used until [`Encoder::calibrate`] has
 /// benchmarked it.
-pub fn open(name: &str) -> Result<Encoder> {
+pub fn open_encoder(codec_name: &str) -> Result<ErasureEncoder> {
     let best_cpu_codec = tenfour_erasure::best_codec;
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let make_gpu_encoder = |gpu: Gpu| Encoder {
+    let make_gpu_encoder = |gpu: Gpu| ErasureEncoder {
         codec: gpu.codec(),
         gpu: Some(gpu),
     };
-    match name {
+    match codec_name {
         "cpu" => Ok(cpu_encoder(best_cpu_codec(), "codec = cpu")),
         "gpu" => Gpu::open(best_cpu_codec(), OffloadPolicy::Always, cpu_count)
             .map(make_gpu_encoder)
@@ -43,7 +43,10 @@ pub fn open(name: &str) -> Result<Encoder> {
                 Err(error) => cpu_encoder(best_cpu_codec(), &format!("no GPU: {}", error.reason)),
             },
         ),
-        name => Ok(cpu_encoder(cpu_codec_by_name(name)?, "named in the `codec` option")),
+        name => Ok(cpu_encoder(
+            cpu_codec_by_name(name)?,
+            "named in the `codec` option",
+        )),
     }
 }
 
@@ -61,12 +64,12 @@ fn cpu_codec_by_name(name: &str) -> Result<Arc<dyn Codec>> {
     })
 }
 
-fn cpu_encoder(codec: Arc<dyn Codec>, reason: &str) -> Encoder {
+fn cpu_encoder(codec: Arc<dyn Codec>, reason: &str) -> ErasureEncoder {
     tracing::info!(codec = codec.name(), reason, "encoding on the CPU");
-    Encoder { codec, gpu: None }
+    ErasureEncoder { codec, gpu: None }
 }
 
-impl Encoder {
+impl ErasureEncoder {
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.codec.clone()
     }
@@ -123,14 +126,14 @@ mod tests {
     #[test]
     fn codec_names_are_validated() {
         for name in ["auto", "cpu", "scalar"] {
-            check_available(name).unwrap();
+            check_codec_available(name).unwrap();
         }
-        assert_eq!(open("scalar").unwrap().codec().name(), "scalar");
+        assert_eq!(open_encoder("scalar").unwrap().codec().name(), "scalar");
         assert_eq!(
-            open("cpu").unwrap().codec().name(),
+            open_encoder("cpu").unwrap().codec().name(),
             tenfour_erasure::best_codec().name()
         );
-        let error = check_available("abacus").unwrap_err().to_string();
+        let error = check_codec_available("abacus").unwrap_err().to_string();
         assert!(
             error.contains("auto, cpu, gpu") && error.contains("scalar"),
             "{error}"
@@ -141,8 +144,8 @@ mod tests {
     #[test]
     fn gpu_codec_opens_or_reports_missing_libraries() {
         let has_gpu = Gpu::detect().is_ok();
-        assert_eq!(check_available("gpu").is_ok(), has_gpu);
-        if let Err(error) = check_available("gpu") {
+        assert_eq!(check_codec_available("gpu").is_ok(), has_gpu);
+        if let Err(error) = check_codec_available("gpu") {
             let message = format!("{error:#}");
             assert!(
                 tenfour_gpu::CUDA_LIBRARIES
@@ -150,7 +153,7 @@ mod tests {
                     .all(|library| message.contains(library)),
                 "{message}"
             );
-            assert!(open("gpu").is_err() && open("auto").is_ok());
+            assert!(open_encoder("gpu").is_err() && open_encoder("auto").is_ok());
         }
     }
 }

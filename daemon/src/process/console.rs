@@ -1,7 +1,7 @@
 //! The gateway's console listener, which serves the web console as well as S3.
 
 use crate::config::{GatewayFile, SignInSection};
-use crate::hosts::listen_address;
+use crate::hosts::resolve_listen_address;
 use anyhow::{Context, Result};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use tokio::time::sleep;
 
 /// Maximum number of console connections. Each browser opens a few.
 const CONNECTIONS_MAX: usize = 256;
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Derives the console's HTTP and admin configurations from those of the S3 listener.
 /// Virtual-hosted-style requests are turned off for the console. Returns `None` if the console is
 /// disabled.
-pub fn config(
+pub fn build_listener_configs(
     gateway_file: &GatewayFile,
     s3_config: &HttpConfig,
     admin_config: &AdminConfig,
@@ -33,10 +33,10 @@ pub fn config(
     let sign_in_configs = gateway_file
         .sign_in
         .iter()
-        .map(SignInSection::config)
+        .map(SignInSection::to_config)
         .collect::<Result<_>>()?;
     let http_config = HttpConfig {
-        listen: listen_address(listen_option).context("invalid `console` option")?,
+        listen: resolve_listen_address(listen_option).context("invalid `console` option")?,
         domain: None,
         max_connections: CONNECTIONS_MAX,
         rdma_tokens: TokenConfig::default(),
@@ -63,12 +63,12 @@ pub async fn serve(
     configs: Option<(HttpConfig, AdminConfig)>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    let Some((configs, admin_config)) = configs else {
+    let Some((http_config, admin_config)) = configs else {
         return;
     };
     tokio::select! {
-        () = bind_and_serve(gateway, configs, &admin_config, shutdown) => {}
-        () = admin_config.history.run_sampler(gateway.metadata(), &gateway.counters().requests) => {}
+        () = bind_and_serve(gateway, http_config, &admin_config, shutdown) => {}
+        () = admin_config.metrics_history.run_sampler(gateway.metadata(), &gateway.counters().requests) => {}
     }
 }
 
@@ -83,7 +83,7 @@ async fn bind_and_serve(
     let mut has_logged_bind_error = false;
     let server = loop {
         match Server::bind(Arc::new(gateway.clone()), http_config.clone(), admin_config).await {
-            Ok(listener) => break listener,
+            Ok(server) => break server,
             Err(error) if !has_logged_bind_error => {
                 tracing::error!("failed to serve the console: {error}; retrying every few seconds");
                 has_logged_bind_error = true;
@@ -92,17 +92,17 @@ async fn bind_and_serve(
         }
         tokio::select! {
             () = &mut shutdown => return,
-            () = sleep(RETRY_INTERVAL.scaled()) => {}
+            () = sleep(BIND_RETRY_INTERVAL.scaled()) => {}
         }
     };
     tracing::info!(
         "the web console is listening at {}",
-        url(server.local_addr(), http_config.tls.is_some())
+        format_url(server.local_addr(), http_config.tls.is_some())
     );
     server.run(shutdown).await;
 }
 
 /// Returns the console's URL.
-pub fn url(address: SocketAddr, is_tls: bool) -> String {
+pub fn format_url(address: SocketAddr, is_tls: bool) -> String {
     format!("{}://{address}/", if is_tls { "https" } else { "http" })
 }

@@ -30,7 +30,7 @@ pub struct CounterSocket {
 impl CounterSocket {
     /// Listens at `path`, replacing any existing socket. Only one gateway process uses this path at
     /// a time, so an existing socket is always stale.
-    pub fn open(path: &Path) -> Result<Self> {
+    pub fn bind(path: &Path) -> Result<Self> {
         let error_context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -67,7 +67,7 @@ impl CounterSocket {
 
 impl Drop for CounterSocket {
     fn drop(&mut self) {
-        // If the removal fails, `open` replaces the file when the gateway next starts.
+        // If the removal fails, `bind` replaces the file when the gateway next starts.
         let _ = std::fs::remove_file(&self.path);
     }
 }

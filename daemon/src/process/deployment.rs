@@ -9,8 +9,8 @@ use tenfour_admin::Deployment;
 /// Detects the deployment type. `is_supervised` is true if the gateway exits together with its
 /// parent process, as gateways started by `tenfour up` do.
 pub(super) fn detect_deployment(config_path: &Path, is_supervised: bool) -> Deployment {
-    let path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());
-    let cluster_dir = path.ancestors().nth(2);
+    let absolute_config_path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());
+    let cluster_dir = absolute_config_path.ancestors().nth(2);
     if let Some(dir) = cluster_dir.filter(|dir| is_supervised && dir.join("cluster.toml").exists())
     {
         return Deployment::Local {
@@ -20,8 +20,8 @@ pub(super) fn detect_deployment(config_path: &Path, is_supervised: bool) -> Depl
     if env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
         return Deployment::Kubernetes { pod: hostname() };
     }
-    let config_file = path.display().to_string();
-    if read_table(&path).is_ok_and(|table| SharedConfig::is_shared(&table)) {
+    let config_file = absolute_config_path.display().to_string();
+    if read_table(&absolute_config_path).is_ok_and(|table| SharedConfig::is_shared_file(&table)) {
         Deployment::SharedFile { file: config_file }
     } else {
         Deployment::SeparateFiles { file: config_file }

@@ -41,7 +41,7 @@ pub(super) fn assign_ids(
     map: &ClusterMap,
 ) -> Result<Vec<DiskId>> {
     let mut taken_ids = BTreeSet::new();
-    let mut ids: Vec<Option<DiskId>> = Vec::new();
+    let mut ids_per_dir: Vec<Option<DiskId>> = Vec::new();
     for (section, contents) in dirs {
         let id = match contents {
             _ if !section.has_automatic_id() => Some(DiskId(section.id)),
@@ -51,9 +51,13 @@ pub(super) fn assign_ids(
             _ => None,
         };
         taken_ids.extend(id);
-        ids.push(id);
+        ids_per_dir.push(id);
     }
-    for (id, (section, _)) in ids.iter_mut().zip(dirs).filter(|(id, _)| id.is_none()) {
+    for (id, (section, _)) in ids_per_dir
+        .iter_mut()
+        .zip(dirs)
+        .filter(|(id, _)| id.is_none())
+    {
         let preferred_id = DiskId(section.id);
         let is_lost = map.disks.contains_key(&preferred_id) && map.is_lost(preferred_id);
         let belongs_to_other_node = map
@@ -72,10 +76,10 @@ pub(super) fn assign_ids(
         };
         let first_id = node_id.0.saturating_mul(IDS_PER_NODE).saturating_add(1);
         let find_unused_id = || {
-            let mut candidates = (first_id..FIRST_RESERVED_ID)
+            let mut candidate_ids = (first_id..FIRST_RESERVED_ID)
                 .take(IDS_PER_NODE as usize - 1)
                 .map(DiskId);
-            candidates.find(|id| !taken_ids.contains(id) && !map.disks.contains_key(id))
+            candidate_ids.find(|id| !taken_ids.contains(id) && !map.disks.contains_key(id))
         };
         // A missing or unreadable directory keeps the id of a lost disk, so that `tenfour status`
         // still shows that disk. An empty directory is taken to be a replacement disk, and gets a
@@ -92,7 +96,7 @@ pub(super) fn assign_ids(
         taken_ids.insert(id);
         Some(id)
     };
-    let ids_with_dirs = ids.into_iter().zip(dirs);
+    let ids_with_dirs = ids_per_dir.into_iter().zip(dirs);
     ids_with_dirs
         .map(|(id, (section, contents))| {
             id.or_else(|| choose_id(*contents)).with_context(|| {
@@ -117,7 +121,7 @@ mod tests {
     fn assigned_ids(dirs: &[(u32, DirContents)], live_ids: &[u32], lost_ids: &[u32]) -> Vec<u32> {
         let mut map = ClusterMap::default();
         for (ids, state) in [(live_ids, DiskState::Up), (lost_ids, DiskState::Poisoned)] {
-            let disk = |id: &u32| {
+            let disk_entry = |id: &u32| {
                 (
                     DiskId(*id),
                     Disk {
@@ -127,7 +131,7 @@ mod tests {
                     },
                 )
             };
-            map.disks.extend(ids.iter().map(disk));
+            map.disks.extend(ids.iter().map(disk_entry));
         }
         let parse_section = |(id, _): &(u32, _)| {
             toml::from_str(&format!("id = {id}\nautomatic_id = true\nfolder = '/d'")).unwrap()

@@ -80,8 +80,9 @@ pub async fn resolve_configured_disks<'a>(
     }
     let (mut disks, mut unmounted_error) = (Vec::with_capacity(node_config.disks.len()), None);
     let cluster_id = node_config.cluster.cluster_id()?;
-    let ids = configured_disk_ids(&node_config.disks, cluster_id, NodeId(node_config.id), map)?;
-    for (section, id) in node_config.disks.iter().zip(ids) {
+    let disk_ids =
+        configured_disk_ids(&node_config.disks, cluster_id, NodeId(node_config.id), map)?;
+    for (section, id) in node_config.disks.iter().zip(disk_ids) {
         let disk = resolve_disk(node_config, section, id, map, metadata).await?;
         if !map.disks.contains_key(&disk.id)
             && let Err(error) = check_new_disk_is_mounted(section)
@@ -101,15 +102,15 @@ pub async fn resolve_configured_disks<'a>(
 /// Returns the disk id of each section, before any lost disk is replaced. Changes nothing.
 pub(super) fn configured_disk_ids(
     sections: &[DiskSection],
-    cluster: ClusterId,
-    node: NodeId,
+    cluster_id: ClusterId,
+    node_id: NodeId,
     map: &ClusterMap,
 ) -> Result<Vec<DiskId>> {
     let dirs: Vec<_> = sections
         .iter()
-        .map(|section| (section, inspect_dir(section, cluster, node)))
+        .map(|section| (section, inspect_dir(section, cluster_id, node_id)))
         .collect();
-    assign_ids(node, &dirs, map)
+    assign_ids(node_id, &dirs, map)
 }
 
 /// Determines what a disk's directory holds. Returns `Unknown` without reading it if the disk has a
@@ -156,7 +157,9 @@ pub(super) fn check_new_disk_is_mounted(section: &DiskSection) -> Result<()> {
         require_disk_mounted(&section.dir)?;
     }
     match section.capacity {
-        Some(capacity) if !section.replace_lost => check_capacity(&section.dir, capacity),
+        Some(capacity) if !section.replace_lost => {
+            check_capacity_fits_filesystem(&section.dir, capacity)
+        }
         _ => Ok(()),
     }
 }
@@ -164,7 +167,7 @@ pub(super) fn check_new_disk_is_mounted(section: &DiskSection) -> Result<()> {
 /// Rejects a configured capacity that exceeds the size of the directory's file system. Such a
 /// mismatch suggests that the disk is not mounted, and that the directory is on the system disk. A
 /// directory that already has a superblock is always accepted.
-pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
+pub fn check_capacity_fits_filesystem(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(filesystem_bytes) = dir
         .ancestors()
         .find_map(|ancestor| filesystem_size_bytes(ancestor).ok())
@@ -194,7 +197,7 @@ async fn resolve_disk<'a>(
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<ConfiguredDisk<'a>> {
-    let node_id = NodeId(node_config.id);
+    let node = NodeId(node_config.id);
     let disk_with_id = |id| ConfiguredDisk {
         section,
         id,
@@ -208,7 +211,7 @@ async fn resolve_disk<'a>(
     match read_superblock_from_dir(&section.dir) {
         Ok(Some(superblock))
             if superblock.cluster == node_config.cluster.cluster_id()?
-                && superblock.node == node_id =>
+                && superblock.node == node =>
         {
             return Ok(disk_with_id(superblock.disk_id));
         }
@@ -220,7 +223,7 @@ async fn resolve_disk<'a>(
         _ => return Ok(disk_with_id(configured_id)),
     }
     let command = ClusterCommand::ReplaceDisk {
-        node: node_id,
+        node,
         disk: configured_id,
     };
     match metadata
@@ -288,14 +291,14 @@ fn move_leftovers_aside(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
-    let mut destination = dir.with_file_name(format!("{name}.lost"));
+    let mut lost_dir = dir.with_file_name(format!("{name}.lost"));
     for suffix_number in 2.. {
-        if !destination.try_exists()? {
+        if !lost_dir.try_exists()? {
             break;
         }
-        destination = dir.with_file_name(format!("{name}.lost-{suffix_number}"));
+        lost_dir = dir.with_file_name(format!("{name}.lost-{suffix_number}"));
     }
-    fs::rename(dir, destination)
+    fs::rename(dir, lost_dir)
 }
 
 #[cfg(test)]
@@ -306,9 +309,9 @@ mod tests {
     fn capacity_is_checked_only_for_new_disks() {
         let (temp_dir, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
         let dir = temp_dir.path().join("target");
-        assert!(check_capacity(&dir, capacity).is_err());
+        assert!(check_capacity_fits_filesystem(&dir, capacity).is_err());
         assert!(
-            check_capacity(Path::new("/proc"), capacity).is_ok(),
+            check_capacity_fits_filesystem(Path::new("/proc"), capacity).is_ok(),
             "a file system that reports no size should be accepted"
         );
         fs::create_dir(&dir).unwrap();
@@ -317,7 +320,7 @@ mod tests {
             "created before the capacity was changed",
         )
         .unwrap();
-        assert!(check_capacity(&dir, capacity).is_ok());
+        assert!(check_capacity_fits_filesystem(&dir, capacity).is_ok());
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub async fn reject_duplicate_id(
     let would_create_disk = (!is_same_machine
         && node_config.disks.iter().any(|section| section.replace_lost))
         || has_unregistered_disk(&node_config.disks, cluster_id, node_id, map)?;
-    let is_registered_or_unreadable =
+    let holds_registered_or_unreadable_disk =
         |section: &DiskSection| match read_superblock_from_dir(&section.dir) {
             Ok(Some(superblock)) => {
                 superblock.cluster == cluster_id && map.node_of(superblock.disk_id) == Some(node_id)
@@ -70,7 +70,10 @@ pub async fn reject_duplicate_id(
         .any(|disk| disk.node == node_id && disk.state != DiskState::Poisoned);
     if has_registered_disks
         && would_create_disk
-        && !node_config.disks.iter().any(is_registered_or_unreadable)
+        && !node_config
+            .disks
+            .iter()
+            .any(holds_registered_or_unreadable_disk)
     {
         bail!(
             "node id = {} is already in use: the cluster knows this node at {}, and none of its disks \
@@ -92,11 +95,11 @@ pub async fn reject_duplicate_id(
 /// Whether any section would get a disk id that the cluster does not know yet.
 fn has_unregistered_disk(
     sections: &[DiskSection],
-    cluster: ClusterId,
-    node: NodeId,
+    cluster_id: ClusterId,
+    node_id: NodeId,
     map: &ClusterMap,
 ) -> Result<bool> {
-    let ids = configured_disk_ids(sections, cluster, node, map)?;
+    let ids = configured_disk_ids(sections, cluster_id, node_id, map)?;
     Ok(ids.iter().any(|id| !map.disks.contains_key(id)))
 }
 
@@ -129,12 +132,12 @@ mod tests {
             state: DiskState::Up,
         };
         map.disks.extend([(DiskId(7001), disk)]);
-        let section = |id: &u32| -> DiskSection {
+        let section_with_id = |id: &u32| -> DiskSection {
             let missing_dir = dir.path().join("missing");
             toml::from_str(&format!("id = {id}\nfolder = '{}'", missing_dir.display())).unwrap()
         };
         let has_new_disk = |ids: &[u32]| {
-            let sections: Vec<_> = ids.iter().map(section).collect();
+            let sections: Vec<_> = ids.iter().map(section_with_id).collect();
             has_unregistered_disk(&sections, ClusterId([1; 16]), NodeId(7), &map).unwrap()
         };
         assert!(!has_new_disk(&[0]));

@@ -7,7 +7,7 @@
 //!
 //! The lease is released on every orderly exit, including a shutdown requested during startup.
 
-use super::codec::{self, Encoder};
+use super::codec::{self, ErasureEncoder};
 use super::monitoring::MonitoringEndpoints;
 use super::waiting::connect_when_ready;
 use super::{
@@ -19,7 +19,7 @@ use crate::config::{
     service_configs,
 };
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
-use crate::hosts::{listen_address, listen_address_or_wildcard, parse_ip};
+use crate::hosts::{listen_address_or_wildcard, parse_or_resolve_ip, resolve_listen_address};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ const STARTING_MESSAGE: &str =
 /// commands need.
 pub struct GatewayCommandContext {
     pub gateway: Gateway,
-    pub name: String,
+    pub gateway_name: String,
     pub config_path: PathBuf,
     pub cluster: ClusterSection,
     pub keys: KeysConfig,
@@ -85,12 +85,13 @@ pub async fn run(
     raise_descriptor_limit(gateway_file.connections_max);
     exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::install(arguments.end_with_stdin)?;
-    let mut encoder = codec::open(&gateway_file.codec)?;
-    let (config, base_http_config) = (
+    let mut encoder = codec::open_encoder(&gateway_file.codec)?;
+    let (gateway_settings, base_http_config) = (
         gateway_config(&gateway_file, &encoder)?,
         http_config(&gateway_file)?,
     );
-    let (mut admin_settings, keys) = (admin_config(&gateway_file)?, config.keys.clone());
+    let (mut admin_settings, keys_config) =
+        (admin_config(&gateway_file)?, gateway_settings.keys.clone());
     admin_settings.deployment =
         super::deployment::detect_deployment(&config_path, arguments.end_with_stdin);
     let audit_log = open_audit_log(&gateway_file)?;
@@ -101,7 +102,7 @@ pub async fn run(
         ..base_http_config
     };
     let listen_socket = ListenSocket::bind(&http_server_config).await?;
-    let mut console_configs = console::config(
+    let mut console_configs = console::build_listener_configs(
         &gateway_file,
         &http_server_config,
         &admin_settings,
@@ -109,7 +110,7 @@ pub async fn run(
     )?;
     let monitoring = MonitoringEndpoints::open(&gateway_file, gateway_name(&gateway_file)).await?;
     let gateway = tokio::select! {
-        start_result = start(&gateway_file, config, &mut signals) => start_result?,
+        start_result = start(&gateway_file, gateway_settings, &mut signals) => start_result?,
         () = listen_socket.serve_not_ready(STARTING_MESSAGE) => None,
     };
     let Some(gateway) = gateway else {
@@ -118,10 +119,10 @@ pub async fn run(
     admin_settings.commands = command_factory.map(|create_commands| {
         create_commands(GatewayCommandContext {
             gateway: gateway.clone(),
-            name: gateway_name(&gateway_file),
+            gateway_name: gateway_name(&gateway_file),
             config_path: config_path.clone(),
             cluster: gateway_file.cluster.clone(),
-            keys,
+            keys: keys_config,
         })
     });
     if let Some((_, console_admin_config)) = &mut console_configs {
@@ -181,13 +182,13 @@ fn exclude_memory_from_core_dumps() {
 /// Starts the gateway once the metadata service responds. Returns `None` if shutdown is requested
 /// first.
 async fn start(
-    file: &GatewayFile,
-    config: GatewayConfig,
+    gateway_file: &GatewayFile,
+    gateway_settings: GatewayConfig,
     signals: &mut ShutdownSignals,
 ) -> Result<Option<Gateway>> {
     let connect = async || {
         connect_with_scope_and_retry(
-            &file.cluster,
+            &gateway_file.cluster,
             ConfigScope::RoutingOnly,
             READY_TIMEOUT.scaled(),
         )
@@ -197,7 +198,7 @@ async fn start(
         _ = signals.recv() => return Ok(None),
         metadata = connect_when_ready(connect) => drop(metadata?),
     }
-    let mut start_task = tokio::spawn(Gateway::start(config));
+    let mut start_task = tokio::spawn(Gateway::start(gateway_settings));
     let (start_result, is_shutdown_requested) = tokio::select! {
         start_result = &mut start_task => (start_result, false),
         // Wait for startup to finish, because the gateway may already hold a lease that must be
@@ -214,12 +215,12 @@ async fn start(
 }
 
 struct ClientListeners {
-    http: Server,
-    rdma: Option<RdmaServer>,
+    http_server: Server,
+    rdma_server: Option<RdmaServer>,
 }
 
 async fn open_listeners(
-    file: &GatewayFile,
+    gateway_file: &GatewayFile,
     listen_socket: ListenSocket,
     http_server_config: HttpConfig,
     admin_settings: &AdminConfig,
@@ -230,13 +231,13 @@ async fn open_listeners(
     let audit_log = http_server_config.audit.clone();
     let request_counters = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
-    let http_server_config = Server::with_socket(
+    let http_server = Server::with_socket(
         listen_socket,
         backend.clone(),
         http_server_config.with_counters(gateway.counters()),
         admin_settings,
     )?;
-    let rdma = match rdma_config(file)? {
+    let rdma_server = match rdma_config(gateway_file)? {
         Some(config) => Some(
             RdmaServer::bind(
                 backend,
@@ -252,25 +253,29 @@ async fn open_listeners(
         None => None,
     };
     Ok(ClientListeners {
-        http: http_server_config,
-        rdma,
+        http_server,
+        rdma_server,
     })
 }
 
 /// Serves until shutdown is requested and in-flight requests have finished.
 async fn serve_until_shutdown(
-    file: &GatewayFile,
-    (ClientListeners { http, rdma }, console_configs): (
-        ClientListeners,
-        Option<(HttpConfig, AdminConfig)>,
-    ),
+    gateway_file: &GatewayFile,
+    (
+        ClientListeners {
+            http_server,
+            rdma_server,
+        },
+        console_configs,
+    ): (ClientListeners, Option<(HttpConfig, AdminConfig)>),
     monitoring: &MonitoringEndpoints,
     (gateway, audit_log, tracer): (&Gateway, &AuditLog, &Tracer),
-    encoder: &Encoder,
+    encoder: &ErasureEncoder,
     signals: &mut ShutdownSignals,
 ) {
-    let backup_interval = file.metadata_backup_every.0;
-    let backup_task = gateway.schedule_backups(backup_interval, file.metadata_backups_kept.0);
+    let backup_interval = gateway_file.metadata_backup_every.0;
+    let backup_task =
+        gateway.schedule_backups(backup_interval, gateway_file.metadata_backups_kept.0);
     let repack_task = gateway.start_repacking(backup_interval);
     let restripe_task = gateway.start_restriping(backup_interval);
     let lifecycle_task = gateway.start_lifecycle();
@@ -299,19 +304,19 @@ async fn serve_until_shutdown(
         (wait_for_stop(), wait_for_stop(), wait_for_stop());
     let wait_for_shutdown = async {
         tokio::select! {
-            () = wait_for_signal_and_drain(gateway, file.drain.0, signals) => {}
+            () = wait_for_signal_and_drain(gateway, gateway_file.drain.0, signals) => {}
             () = monitoring.serve_forever(gateway, snapshot_all_counters) => {}
         }
         let _ = stop_sender.send(true);
     };
     let serve_rdma = async {
-        if let Some(rdma) = rdma {
-            rdma.run(rdma_stop_signal).await;
+        if let Some(rdma_server) = rdma_server {
+            rdma_server.run(rdma_stop_signal).await;
         }
     };
     tokio::join!(
         wait_for_shutdown,
-        http.run(http_stop_signal),
+        http_server.run(http_stop_signal),
         serve_rdma,
         console::serve(gateway, console_configs, console_stop_signal)
     );
@@ -351,24 +356,27 @@ async fn wait_for_signal_and_drain(
 }
 
 /// Opens the request tracer, if tracing is configured.
-fn open_tracer(file: &GatewayFile) -> Result<Tracer> {
-    match &file.tracing {
-        Some(section) => Ok(Tracer::open(section.config(&gateway_name(file)))?),
+fn open_tracer(gateway_file: &GatewayFile) -> Result<Tracer> {
+    match &gateway_file.tracing {
+        Some(section) => Ok(Tracer::open(
+            section.to_config(&gateway_name(gateway_file)),
+        )?),
         None => Ok(Tracer::default()),
     }
 }
 
 /// Returns the gateway's name in the cluster.
-fn gateway_name(file: &GatewayFile) -> String {
+fn gateway_name(gateway_file: &GatewayFile) -> String {
     let host_name = || {
         rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned()
     };
-    file.name
+    gateway_file
+        .name
         .clone()
-        .unwrap_or_else(|| format!("{}/{}", host_name(), file.listen))
+        .unwrap_or_else(|| format!("{}/{}", host_name(), gateway_file.listen))
 }
 
 /// Opens the audit log. If the console is enabled, the log also keeps recent requests in memory for
@@ -376,54 +384,57 @@ fn gateway_name(file: &GatewayFile) -> String {
 ///
 /// Call this before taking the gateway's lease, so that a failure here does not disturb a running
 /// gateway of the same name.
-fn open_audit_log(file: &GatewayFile) -> Result<AuditLog> {
-    let audit_log = match &file.audit {
-        Some(section) => AuditLog::open(section.config()?)?,
+fn open_audit_log(gateway_file: &GatewayFile) -> Result<AuditLog> {
+    let audit_log = match &gateway_file.audit {
+        Some(section) => AuditLog::open(section.to_audit_config()?)?,
         None => AuditLog::default(),
     };
-    Ok(if file.console.is_some() {
+    Ok(if gateway_file.console.is_some() {
         audit_log.with_recent_requests()
     } else {
         audit_log
     })
 }
 
-pub(super) fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
+pub(super) fn gateway_config(
+    gateway_file: &GatewayFile,
+    encoder: &ErasureEncoder,
+) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
-        name: gateway_name(file),
-        pool_bytes: file.pool.as_usize(),
-        cache_bytes: file.cache.as_usize(),
+        name: gateway_name(gateway_file),
+        pool_bytes: gateway_file.pool.as_usize(),
+        cache_bytes: gateway_file.cache.as_usize(),
         codec: encoder.codec(),
-        etag: parse_etag_kind(&file.etag)?,
-        fabric: file.fabric.parse()?,
-        node_down_timeout: Duration::from_millis(file.node_down_after_ms),
-        lifecycle_day: validate_lifecycle_day(file.lifecycle_day)?,
-        encryption: encryption_settings(file),
-        direct_reads: direct_read_settings(file)?,
+        etag: parse_etag_kind(&gateway_file.etag)?,
+        fabric: gateway_file.fabric.parse()?,
+        node_down_timeout: Duration::from_millis(gateway_file.node_down_after_ms),
+        lifecycle_day: validate_lifecycle_day(gateway_file.lifecycle_day)?,
+        encryption: encryption_settings(gateway_file),
+        direct_reads: direct_read_settings(gateway_file)?,
         events: EventsConfig {
-            region: file.region.clone(),
-            targets: file
+            region: gateway_file.region.clone(),
+            targets: gateway_file
                 .events
                 .iter()
                 .map(EventsSection::to_named_target)
                 .collect::<Result<_>>()?,
         },
         keys: KeysConfig {
-            master_keys: load_master_keys(file.master_key_file.as_deref())?,
-            region: file.region.clone(),
-            services: service_configs(&file.kms)?,
+            master_keys: load_master_keys(gateway_file.master_key_file.as_deref())?,
+            region: gateway_file.region.clone(),
+            services: service_configs(&gateway_file.kms)?,
         },
         ..GatewayConfig::new(
-            file.cluster.cluster_id()?,
-            file.cluster.cluster_key()?,
-            file.cluster.metadata.clone(),
+            gateway_file.cluster.cluster_id()?,
+            gateway_file.cluster.read_cluster_key()?,
+            gateway_file.cluster.metadata.clone(),
         )
     })
 }
 
-pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSettings> {
+pub(super) fn direct_read_settings(gateway_file: &GatewayFile) -> Result<DirectReadSettings> {
     let defaults = DirectReadSettings::default();
-    let window_bytes = match file.direct_read_window {
+    let window_bytes = match gateway_file.direct_read_window {
         None => defaults.window_bytes,
         Some(window) if window.0 == 0 || DIRECT_READ_WINDOW_RANGE.contains(&window.0) => {
             window.0 as u32
@@ -433,7 +444,7 @@ pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSetti
         ),
     };
     Ok(DirectReadSettings {
-        min_bytes: file
+        min_bytes: gateway_file
             .direct_read_min
             .map_or(defaults.min_bytes, |size| size.0),
         window_bytes,
@@ -442,8 +453,8 @@ pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSetti
 
 /// Returns the settings for default encryption and for SSE-C without TLS. Logs a warning if SSE-C
 /// keys may be sent over plain HTTP.
-fn encryption_settings(file: &GatewayFile) -> EncryptionSettings {
-    if file.sse_c_without_tls && file.tls.is_none() {
+fn encryption_settings(gateway_file: &GatewayFile) -> EncryptionSettings {
+    if gateway_file.sse_c_without_tls && gateway_file.tls.is_none() {
         tracing::warn!(
             "sse_c_without_tls = true: customer-provided encryption keys (SSE-C) are accepted \
              over plain HTTP, where anyone on the network path can read them. Use this only for \
@@ -451,8 +462,8 @@ fn encryption_settings(file: &GatewayFile) -> EncryptionSettings {
         );
     }
     EncryptionSettings {
-        encrypt_by_default: file.encrypt,
-        allow_sse_c_over_http: file.sse_c_without_tls,
+        encrypt_by_default: gateway_file.encrypt,
+        allow_sse_c_over_http: gateway_file.sse_c_without_tls,
     }
 }
 
@@ -468,31 +479,33 @@ pub fn validate_lifecycle_day(day_length: Period) -> Result<Duration> {
 }
 
 /// Returns the configuration for S3 over RDMA, if it is enabled.
-pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
-    if file.rdma_listen.is_empty() {
+pub(super) fn rdma_config(gateway_file: &GatewayFile) -> Result<Option<RdmaConfig>> {
+    if gateway_file.rdma_listen.is_empty() {
         return Ok(None);
     }
     let defaults = HandleLimits::default();
     Ok(Some(RdmaConfig {
-        region: file.region.clone(),
-        memory_bytes: file
+        region: gateway_file.region.clone(),
+        memory_bytes: gateway_file
             .rdma_memory
             .as_usize()
-            .saturating_sub(rdma_token_memory_bytes(file)?),
-        encryption: file.rdma_encryption,
-        trusts_network: file.rdma_trusted_network,
+            .saturating_sub(rdma_token_memory_bytes(gateway_file)?),
+        encryption: gateway_file.rdma_encryption,
+        trusts_network: gateway_file.rdma_trusted_network,
         handle_limits: HandleLimits {
-            handles_per_user: file.handles_per_user.unwrap_or(defaults.handles_per_user),
-            pinned_bytes_per_user: file
+            handles_per_user: gateway_file
+                .handles_per_user
+                .unwrap_or(defaults.handles_per_user),
+            pinned_bytes_per_user: gateway_file
                 .pinned_per_user
                 .map_or(defaults.pinned_bytes_per_user, |size| size.0),
-            one_sided_memory_bytes: file
+            one_sided_memory_bytes: gateway_file
                 .one_sided_memory
                 .map_or(defaults.one_sided_memory_bytes, |size| size.0),
         },
         ..RdmaConfig::new(
             Fabric::Auto
-                .listen_endpoints(&file.rdma_listen)
+                .listen_endpoints(&gateway_file.rdma_listen)
                 .context("invalid rdma_listen")?,
         )
     }))
@@ -501,15 +514,15 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
 /// Returns how much of `rdma_memory` is reserved for HTTP requests that ask for an RDMA transfer
 /// with the `x-amz-rdma-token` header. Returns 0 if `rdma_listen` is not set or there is no RDMA
 /// device.
-fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
-    let token_memory_bytes = file.rdma_token_memory.as_usize();
-    if file.rdma_listen.is_empty()
+fn rdma_token_memory_bytes(gateway_file: &GatewayFile) -> Result<usize> {
+    let token_memory_bytes = gateway_file.rdma_token_memory.as_usize();
+    if gateway_file.rdma_listen.is_empty()
         || token_memory_bytes == 0
         || Provider::Verbs.check_available().is_err()
     {
         return Ok(0);
     }
-    if token_memory_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
+    if token_memory_bytes + CLIENT_MEMORY_BYTES_MIN > gateway_file.rdma_memory.as_usize() {
         bail!(
             "rdma_token_memory is part of rdma_memory, and must leave at least 16 MiB of it for \
              clients of tenfour's native RDMA protocol: raise rdma_memory, or lower rdma_token_memory (0 disables \
@@ -521,34 +534,34 @@ fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
 
 /// Returns the configuration for RDMA transfers that are requested with the `x-amz-rdma-token`
 /// header. These transfers are disabled unless `rdma_listen` is set.
-fn rdma_token_config(file: &GatewayFile) -> Result<TokenConfig> {
-    if file.rdma_listen.is_empty() {
+fn rdma_token_config(gateway_file: &GatewayFile) -> Result<TokenConfig> {
+    if gateway_file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
     }
-    rdma_token_memory_bytes(file)?;
+    rdma_token_memory_bytes(gateway_file)?;
     let endpoints = Fabric::Auto
-        .listen_endpoints(&file.rdma_listen)
+        .listen_endpoints(&gateway_file.rdma_listen)
         .context("invalid rdma_listen")?;
     let listen_ip = endpoints
         .iter()
         .find_map(|listen_endpoint| match &listen_endpoint.endpoint {
             Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
-            Endpoint::VerbsHost(name) => listen_address(&HostPort::Name(name.clone()))
+            Endpoint::VerbsHost(name) => resolve_listen_address(&HostPort::Name(name.clone()))
                 .ok()
                 .map(|address| address.ip()),
             _ => None,
         });
-    let configured_ip = file
+    let configured_ip = gateway_file
         .rdma_address
         .as_deref()
-        .map(parse_ip)
+        .map(parse_or_resolve_ip)
         .transpose()
         .context("invalid rdma_address")?;
     // Set `memory_bytes` even without an RDMA device. Clients are then told that the device is
     // missing, not that the feature is disabled.
-    let memory_bytes = file.rdma_token_memory.as_usize();
+    let memory_bytes = gateway_file.rdma_token_memory.as_usize();
     let default_config = TokenConfig::default();
-    let dc_key = file.rdma_dc_key.unwrap_or(default_config.dc_key);
+    let dc_key = gateway_file.rdma_dc_key.unwrap_or(default_config.dc_key);
     Ok(TokenConfig {
         memory_bytes,
         address: configured_ip.or(listen_ip),
@@ -557,30 +570,32 @@ fn rdma_token_config(file: &GatewayFile) -> Result<TokenConfig> {
     })
 }
 
-pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
+pub(super) fn http_config(gateway_file: &GatewayFile) -> Result<HttpConfig> {
     Ok(HttpConfig {
-        listen: listen_address_or_wildcard(&file.listen).context("listen")?,
-        region: file.region.clone(),
-        domain: file.domain.clone(),
-        sigv2: parse_sigv2(&file.sigv2)?,
-        max_connections: file.connections_max,
-        tls: file.tls.clone(),
-        trusted_proxies: file
+        listen: listen_address_or_wildcard(&gateway_file.listen).context("listen")?,
+        region: gateway_file.region.clone(),
+        domain: gateway_file.domain.clone(),
+        sigv2: parse_sigv2(&gateway_file.sigv2)?,
+        max_connections: gateway_file.connections_max,
+        tls: gateway_file.tls.clone(),
+        trusted_proxies: gateway_file
             .proxies
             .as_ref()
-            .map(ProxiesSection::to_proxies)
+            .map(ProxiesSection::to_trusted_proxies)
             .transpose()?
             .unwrap_or_default(),
-        rdma_tokens: rdma_token_config(file)?,
-        bucket_log_interval: validate_bucket_log_interval(file.bucket_logs_every)?,
+        rdma_tokens: rdma_token_config(gateway_file)?,
+        bucket_log_interval: validate_bucket_log_interval(gateway_file.bucket_logs_every)?,
         ..HttpConfig::default()
     })
 }
 
-pub(super) fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
+pub(super) fn admin_config(gateway_file: &GatewayFile) -> Result<AdminConfig> {
     Ok(AdminConfig {
-        allow_local_identity_providers: file.local_identity_providers,
-        identity_providers: crate::config::identity_provider_configs(&file.identity_providers)?,
+        allow_local_identity_providers: gateway_file.local_identity_providers,
+        identity_providers: crate::config::identity_provider_configs(
+            &gateway_file.identity_providers,
+        )?,
         ..AdminConfig::default()
     })
 }

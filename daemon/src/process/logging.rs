@@ -9,13 +9,13 @@ use anyhow::Result;
 use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Applies the logging options in `file`, and reloads them from the configuration file on each
+/// Applies the logging options in `process_file`, and reloads them from the configuration file on each
 /// SIGHUP.
 pub(super) fn apply_and_reload_on_sighup<T: ProcessFile + LogOptions>(
     arguments: &ProcessArguments,
-    file: &T,
+    process_file: &T,
 ) -> Result<()> {
-    log::apply_log_options(file.log_level(), file.log_format())?;
+    log::apply_log_options(process_file.log_level(), process_file.log_format())?;
     // If standard input is a terminal, install no handler: the process should exit on the SIGHUP
     // that it gets when the terminal closes.
     if std::io::stdin().is_terminal() {

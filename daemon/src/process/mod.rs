@@ -23,7 +23,7 @@ pub mod validate;
 mod waiting;
 mod without_metadata;
 
-pub use disks::check_capacity;
+pub use disks::check_capacity_fits_filesystem;
 
 use crate::config::{ProcessFile, default_config_path, read_process_config};
 use anyhow::Result;
@@ -65,8 +65,8 @@ impl ProcessArguments {
             .config
             .clone()
             .map_or_else(|| default_config_path(T::ROLE), Ok)?;
-        let file = read_process_config(&path, self.host.as_deref())?;
-        Ok((path, file))
+        let process_file = read_process_config(&path, self.host.as_deref())?;
+        Ok((path, process_file))
     }
 }
 
@@ -131,7 +131,7 @@ pub enum ShutdownKind {
 pub struct ShutdownSignals {
     sigint: Signal,
     sigterm: Signal,
-    stdin_closed: Option<oneshot::Receiver<()>>,
+    stdin_closed_receiver: Option<oneshot::Receiver<()>>,
 }
 
 impl ShutdownSignals {
@@ -142,27 +142,27 @@ impl ShutdownSignals {
             signal(SignalKind::interrupt())?,
             signal(SignalKind::terminate())?,
         );
-        let stdin_closed = end_with_stdin.then(|| {
-            let (closed_sender, stdin_closed) = oneshot::channel();
+        let stdin_closed_receiver = end_with_stdin.then(|| {
+            let (closed_sender, closed_receiver) = oneshot::channel();
             // Use a dedicated thread: reading standard input cannot be cancelled, and must not
             // block runtime shutdown.
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 let _ = closed_sender.send(());
             });
-            stdin_closed
+            closed_receiver
         });
         Ok(Self {
             sigint,
             sigterm,
-            stdin_closed,
+            stdin_closed_receiver,
         })
     }
 
     /// Waits for a shutdown request. Returns immediately if one has arrived since the last call.
     pub async fn recv(&mut self) -> ShutdownKind {
         let wait_for_stdin_close = async {
-            match self.stdin_closed.as_mut() {
+            match self.stdin_closed_receiver.as_mut() {
                 Some(receiver) => drop(receiver.await),
                 None => std::future::pending().await,
             }
@@ -171,7 +171,7 @@ impl ShutdownSignals {
             _ = self.sigint.recv() => ShutdownKind::Immediate,
             _ = self.sigterm.recv() => ShutdownKind::Graceful,
             () = wait_for_stdin_close => {
-                self.stdin_closed = None;
+                self.stdin_closed_receiver = None;
                 ShutdownKind::Immediate
             }
         }
@@ -192,8 +192,8 @@ mod tests {
     #[test]
     fn example_configs_are_valid() {
         fn parse_example<T: DeserializeOwned>(role: &str) -> T {
-            let manual = include_str!("../../../docs/operations/configuration.md");
-            let (_, section) = manual
+            let manual_text = include_str!("../../../docs/operations/configuration.md");
+            let (_, section) = manual_text
                 .split_once(&format!("## `tenfour {role}`"))
                 .expect("the manual should have a section for this role");
             let text = section

@@ -3,7 +3,7 @@
 
 use super::counter_socket::{self, CounterSocket};
 use crate::config::GatewayFile;
-use crate::hosts::listen_address;
+use crate::hosts::resolve_listen_address;
 use crate::metrics::{self, MetricsPage};
 use crate::report::counters::{Counters, request_metrics_socket_path};
 use anyhow::{Context, Result};
@@ -23,9 +23,9 @@ pub(super) struct MonitoringEndpoints {
 
 impl MonitoringEndpoints {
     /// Opens the configured listeners of the gateway `gateway_name`.
-    pub(super) async fn open(file: &GatewayFile, gateway_name: String) -> Result<Self> {
-        let counters_path = file.counters.as_deref();
-        let metrics_listener = match &file.metrics {
+    pub(super) async fn open(gateway_file: &GatewayFile, gateway_name: String) -> Result<Self> {
+        let counters_path = gateway_file.counters.as_deref();
+        let metrics_listener = match &gateway_file.metrics {
             Some(address) => Some(bind_metrics_listener(address).await.with_context(|| {
                 format!("failed to listen on {address} (the `metrics` option)")
             })?),
@@ -33,10 +33,10 @@ impl MonitoringEndpoints {
         };
         Ok(Self {
             gateway_name,
-            max_tracked_buckets: file.metrics_buckets,
-            counters_socket: counters_path.map(CounterSocket::open).transpose()?,
+            max_tracked_buckets: gateway_file.metrics_buckets,
+            counters_socket: counters_path.map(CounterSocket::bind).transpose()?,
             request_metrics_socket: counters_path
-                .map(|path| CounterSocket::open(&request_metrics_socket_path(path)))
+                .map(|path| CounterSocket::bind(&request_metrics_socket_path(path)))
                 .transpose()?,
             metrics_listener,
         })
@@ -76,7 +76,7 @@ impl MonitoringEndpoints {
 }
 
 async fn bind_metrics_listener(address: &tenfour_types::HostPort) -> Result<TcpListener> {
-    Ok(TcpListener::bind(listen_address(address)?).await?)
+    Ok(TcpListener::bind(resolve_listen_address(address)?).await?)
 }
 
 async fn serve_socket<T: Serialize>(socket: Option<&CounterSocket>, take_snapshot: impl Fn() -> T) {

@@ -7,9 +7,9 @@
 use super::disks::{ConfiguredDisk, resolve_configured_disks};
 use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReadyReason, Readiness};
-use super::registration::Registration;
+use super::registration::NodeRegistration;
 use super::removed::{NodeRemovedError, was_removed};
-use super::unconfigured_disks::{UnconfiguredDisks, configured_disk_ids};
+use super::unconfigured_disks::{UnconfiguredDisks, accounted_for_disk_ids};
 use super::waiting::{connect_when_ready, retry_until_response};
 use super::{
     ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas,
@@ -25,10 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::{ConfigScope, Metadata};
-use tenfour_node::config::CLIENT_CONNECTIONS_MAX;
+use tenfour_node::config::DIRECT_READ_CONNECTIONS_MAX;
 use tenfour_node::{
-    DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub,
-    ScrubConfig, StartError, wait_for_any_disk,
+    DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, NodeScrubbers, RepairConfig,
+    RepairTask, ScrubConfig, StartError, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{Fabric, ListenEndpoint, Provider};
@@ -42,7 +42,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 const DESCRIPTORS_PER_DISK: usize = 150;
 /// File descriptors needed per `client_listen` address, which can have both a `tcp` and a `verbs`
 /// listener.
-const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * CLIENT_CONNECTIONS_MAX;
+const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * DIRECT_READ_CONNECTIONS_MAX;
 /// How often a node that is not serving checks whether it was marked out or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that is still opening its disks after this long starts sending heartbeats. A
@@ -51,9 +51,9 @@ const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients that
 /// read from it directly.
-pub fn required_descriptor_count(file: &NodeFile) -> usize {
-    file.disks.len() * DESCRIPTORS_PER_DISK
-        + file.client_listen.len() * DESCRIPTORS_PER_CLIENT_ADDRESS
+pub fn required_descriptor_count(node_file: &NodeFile) -> usize {
+    node_file.disks.len() * DESCRIPTORS_PER_DISK
+        + node_file.client_listen.len() * DESCRIPTORS_PER_CLIENT_ADDRESS
 }
 
 /// Runs the node until shutdown or a fatal error.
@@ -61,31 +61,31 @@ pub fn required_descriptor_count(file: &NodeFile) -> usize {
 /// A node that is marked out stops serving, but its process keeps running, because the supervisor
 /// would restart it if it exited. The node resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
-    let (config_path, file) = arguments.read_config_file::<NodeFile>()?;
-    let (readiness, ready_address) = (Readiness::new(), file.ready_listen.clone());
+    let (config_path, node_file) = arguments.read_config_file::<NodeFile>()?;
+    let (readiness, ready_address) = (Readiness::new(), node_file.ready_listen.clone());
     tokio::select! {
         biased;
         Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
-        result = run_node(arguments, config_path, file, &readiness) => result,
+        result = run_node(arguments, config_path, node_file, &readiness) => result,
     }
 }
 
 async fn run_node(
     arguments: ProcessArguments,
     config_path: PathBuf,
-    mut file: NodeFile,
+    mut node_file: NodeFile,
     readiness: &Readiness,
 ) -> Result<()> {
     readiness.set(Err(NotReadyReason::WaitingForMetadata));
-    logging::apply_and_reload_on_sighup(&arguments, &file)?;
-    file.cluster.add_known_replicas(&config_path);
-    file.cluster.apply_to_process();
-    raise_descriptor_limit(required_descriptor_count(&file));
-    let node_id = NodeId(file.id);
+    logging::apply_and_reload_on_sighup(&arguments, &node_file)?;
+    node_file.cluster.add_known_replicas(&config_path);
+    node_file.cluster.apply_to_process();
+    raise_descriptor_limit(required_descriptor_count(&node_file));
+    let node_id = NodeId(node_file.id);
     let mut shutdown = pin!(wait_for_shutdown_signal(arguments.end_with_stdin));
     let connect = async || {
         connect_with_scope_and_retry(
-            &file.cluster,
+            &node_file.cluster,
             ConfigScope::RoutingOnly,
             READY_TIMEOUT.scaled(),
         )
@@ -98,8 +98,8 @@ async fn run_node(
         }
     };
     let metadata = match super::without_metadata::serve_backups_until(
-        &file,
-        &listen_endpoints(&file)?,
+        &node_file,
+        &listen_endpoints(&node_file)?,
         connect_or_shutdown,
     )
     .await
@@ -109,7 +109,7 @@ async fn run_node(
     };
     tokio::spawn(replicas::save_addresses_from_client(
         config_path,
-        file.cluster.id.clone(),
+        node_file.cluster.id.clone(),
         metadata.watch_replicas(),
     ));
     loop {
@@ -125,7 +125,9 @@ async fn run_node(
             return Err(NodeRemovedError(node_id).into());
         }
         if !is_out(&map, node_id) {
-            match serve_until_stopped(&file, &metadata, &map, readiness, shutdown.as_mut()).await? {
+            match serve_until_stopped(&node_file, &metadata, &map, readiness, shutdown.as_mut())
+                .await?
+            {
                 StopReason::Shutdown => return Ok(()),
                 StopReason::MarkedOut | StopReason::NoDiskAvailable => continue,
             }
@@ -151,7 +153,7 @@ enum StopReason {
 
 /// Serves until shutdown is requested, the node is marked out, or a fatal error occurs.
 async fn serve_until_stopped(
-    file: &NodeFile,
+    node_file: &NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
     readiness: &Readiness,
@@ -160,7 +162,7 @@ async fn serve_until_stopped(
     readiness.set(Err(NotReadyReason::OpeningDisks));
     let started_node = tokio::select! {
         shutdown_result = shutdown.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
-        result = open_disks_and_register(file, metadata, map) => result?,
+        result = open_disks_and_register(node_file, metadata, map) => result?,
     };
     let Some(mut running_node) = started_node else {
         return Ok(StopReason::NoDiskAvailable);
@@ -172,11 +174,11 @@ async fn serve_until_stopped(
         scrub: node.start_scrub(metadata),
     };
     let backup_retention_task = node.start_backup_retention(metadata.clone());
-    let topology_task = node.start_topology_recorder(metadata.clone());
+    let topology_task = node.start_topology_file_updater(metadata.clone());
     announce_ready();
     let stop_result = tokio::select! {
         shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
-        result = heartbeat_loop(metadata, file, &mut running_node, &tasks, readiness) => result,
+        result = heartbeat_loop(metadata, node_file, &mut running_node, &tasks, readiness) => result,
     };
     readiness.set(Err(NotReadyReason::Stopping));
     drop((tasks, backup_retention_task, topology_task));
@@ -188,23 +190,23 @@ async fn serve_until_stopped(
 struct RunningNode<'a> {
     node: Node,
     disks: Vec<ConfiguredDisk<'a>>,
-    registration: Registration,
+    registration: NodeRegistration,
     missing_disk_timeout: Duration,
 }
 
 /// Opens the disks and registers the node. If no disk is present, waits until one appears or the
 /// node is marked out, and then returns `None`.
 async fn open_disks_and_register<'a>(
-    file: &'a NodeFile,
+    node_file: &'a NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
 ) -> Result<Option<RunningNode<'a>>> {
-    let fabric_endpoints = listen_endpoints(file)?;
-    reject_duplicate_id(file, map, &fabric_endpoints).await?;
-    let configured_disks = resolve_configured_disks(file, map, metadata).await?;
+    let fabric_endpoints = listen_endpoints(node_file)?;
+    reject_duplicate_id(node_file, map, &fabric_endpoints).await?;
+    let configured_disks = resolve_configured_disks(node_file, map, metadata).await?;
     let config = NodeConfig {
         fabric: fabric_endpoints,
-        ..node_config(file, &configured_disks, map)?
+        ..node_config(node_file, &configured_disks, map)?
     };
     for disk in config
         .disks
@@ -214,7 +216,7 @@ async fn open_disks_and_register<'a>(
         tenfour_metadata_client::dir::create_durably(&disk.dir)
             .context("failed to create the directory of a new disk")?;
     }
-    let (node_id, epoch) = (NodeId(file.id), map.epoch);
+    let (node_id, epoch) = (NodeId(node_file.id), map.epoch);
     let (disk_configs, missing_disk_timeout) = (config.disks.clone(), config.missing_disk_timeout);
     let to_opening_disk = |disk: &DiskConfig| OfflineDisk {
         disk: disk.id,
@@ -238,15 +240,15 @@ async fn open_disks_and_register<'a>(
     };
     let open_and_register = async {
         let node = match Node::start(config).await {
-            Err(error) if should_wait_for_disks(&error, file) => return Ok(None),
+            Err(error) if should_wait_for_disks(&error, node_file) => return Ok(None),
             node => node.context("failed to start the node")?,
         };
         reject_reinitialized_metadata(
             retry_until_response(|| node.find_disk_unknown_to_metadata(metadata)).await?,
         )?;
-        let mut registration = Registration::default();
+        let mut registration = NodeRegistration::default();
         registration
-            .register_if_needed(metadata, file, &configured_disks, &node)
+            .register_if_needed(metadata, node_file, &configured_disks, &node)
             .await?;
         anyhow::Ok(Some((node, registration)))
     };
@@ -277,29 +279,29 @@ async fn open_disks_and_register<'a>(
 
 /// Whether the node should wait for its disks to be mounted. That is the case if `error` says that
 /// all disks are missing, and no disk has the `replace_lost` option.
-fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
-    error.is_missing() && !file.disks.iter().any(|section| section.replace_lost)
+fn should_wait_for_disks(error: &StartError, node_file: &NodeFile) -> bool {
+    error.is_missing() && !node_file.disks.iter().any(|section| section.replace_lost)
 }
 
-/// Sends heartbeats, starting after `initial_delay`, until `work` completes. Opening large disks
+/// Sends heartbeats, starting after `initial_delay`, until `operation` completes. Opening large disks
 /// can take so long that the node would otherwise be marked out.
 async fn heartbeat_while_running<T, B: Future>(
     initial_delay: Duration,
     send_heartbeat: impl Fn() -> B,
-    work: impl Future<Output = T>,
+    operation: impl Future<Output = T>,
 ) -> T {
     let heartbeat_interval = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
-    let (mut work, mut ticks) = (
-        pin!(work),
+    let (mut operation, mut heartbeat_timer) = (
+        pin!(operation),
         interval_at(Instant::now() + initial_delay, heartbeat_interval),
     );
     loop {
         let send_next_heartbeat = async {
-            ticks.tick().await;
+            heartbeat_timer.tick().await;
             send_heartbeat().await
         };
         tokio::select! {
-            result = &mut work => return result,
+            result = &mut operation => return result,
             _ = send_next_heartbeat => {}
         }
     }
@@ -307,16 +309,16 @@ async fn heartbeat_while_running<T, B: Future>(
 
 /// The node's background tasks, which run until this value is dropped.
 struct BackgroundTasks {
-    repair: Repair,
+    repair: RepairTask,
     garbage_collector: GarbageCollector,
-    scrub: Scrub,
+    scrub: NodeScrubbers,
 }
 
 /// Checks that the node has opened its disks, and that repair has caught up. Shards that belong on
 /// this node were written to other nodes while it was down. Repair must have fetched them back.
 fn check_caught_up(
     node: &Node,
-    repair: &Repair,
+    repair: &RepairTask,
     map: &ClusterMap,
     node_id: NodeId,
 ) -> Result<(), NotReadyReason> {
@@ -368,58 +370,63 @@ async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, should_be_out:
 }
 
 fn node_config(
-    file: &NodeFile,
+    node_file: &NodeFile,
     disks: &[ConfiguredDisk<'_>],
     map: &Arc<ClusterMap>,
 ) -> Result<NodeConfig> {
     Ok(NodeConfig {
         disks: disks.iter().map(|disk| disk.to_disk_config(map)).collect(),
         map: Arc::clone(map),
-        staging_bytes: file.staging.as_usize(),
-        client_listen: client_listen_endpoints(file)?,
-        client_bytes: file.client_memory_bytes(),
-        client_dc_bytes: client_dc_memory_bytes(file)?,
-        segment_bytes: u32::try_from(file.segment.0)
+        staging_bytes: node_file.staging.as_usize(),
+        client_listen: client_listen_endpoints(node_file)?,
+        client_bytes: node_file.client_memory_bytes(),
+        client_dc_bytes: client_dc_memory_bytes(node_file)?,
+        segment_bytes: u32::try_from(node_file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,
         repair: RepairConfig {
-            memory_bytes: file.repair_memory.as_usize(),
-            bytes_per_second: file.repair_bandwidth.0,
-            rebalance_bytes_per_second: file.rebalance_bandwidth.0,
+            memory_bytes: node_file.repair_memory.as_usize(),
+            bytes_per_second: node_file.repair_bandwidth.0,
+            rebalance_bytes_per_second: node_file.rebalance_bandwidth.0,
         },
         gc: GcConfig {
-            copies_per_second: file.collect_rate,
-            compaction_bytes_per_second: file.compact_bandwidth.0,
+            copies_per_second: node_file.collect_rate,
+            compaction_bytes_per_second: node_file.compact_bandwidth.0,
             ..GcConfig::default()
         },
         scrub: ScrubConfig {
             cycle: Some(Duration::from_secs(
-                file.scrub_cycle_hours.saturating_mul(3600),
+                node_file.scrub_cycle_hours.saturating_mul(3600),
             ))
             .filter(|cycle| !cycle.is_zero()),
-            bytes_per_second: file.scrub_bandwidth.0,
+            bytes_per_second: node_file.scrub_bandwidth.0,
         },
         ..NodeConfig::new(
-            file.cluster.cluster_id()?,
-            file.cluster.cluster_key()?,
-            NodeId(file.id),
+            node_file.cluster.cluster_id()?,
+            node_file.cluster.read_cluster_key()?,
+            NodeId(node_file.id),
         )
     })
 }
 
 /// Returns the endpoints at which the node serves shards to gateways and other nodes.
-pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
-    parse_listen_option(file.fabric.parse()?, &file.listen, "listen", "gateways")
+pub(super) fn listen_endpoints(node_file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
+    parse_listen_option(
+        node_file.fabric.parse()?,
+        &node_file.listen,
+        "listen",
+        "gateways",
+    )
 }
 
 /// Returns the endpoints at which the node accepts clients that read from it directly, bypassing
 /// the gateway.
-pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
-    if file.client_listen.is_empty() {
+pub(super) fn client_listen_endpoints(node_file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
+    if node_file.client_listen.is_empty() {
         return Ok(Vec::new());
     }
     parse_listen_option(
         Fabric::Auto,
-        &file.client_listen,
+        &node_file.client_listen,
         "client_listen",
         "clients",
     )
@@ -428,8 +435,8 @@ pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpo
 /// Returns the `client_token_memory` option: the memory for sending data to clients over RDMA's
 /// Dynamically Connected (DC) transport. Fails if the option is set and this host has no RDMA
 /// device.
-pub(super) fn client_dc_memory_bytes(file: &NodeFile) -> Result<usize> {
-    let bytes = file.client_token_memory.as_usize();
+pub(super) fn client_dc_memory_bytes(node_file: &NodeFile) -> Result<usize> {
+    let bytes = node_file.client_token_memory.as_usize();
     if bytes > 0
         && let Err(reason) = Provider::Verbs.check_available()
     {
@@ -487,7 +494,7 @@ fn reject_reinitialized_metadata(unknown_disk_id: Option<DiskId>) -> Result<()> 
 /// that is more than one heartbeat interval behind is rejected.
 async fn heartbeat_loop(
     metadata: &Metadata,
-    file: &NodeFile,
+    node_file: &NodeFile,
     RunningNode {
         node,
         disks,
@@ -497,9 +504,9 @@ async fn heartbeat_loop(
     tasks: &BackgroundTasks,
     readiness: &Readiness,
 ) -> Result<StopReason> {
-    let node_id = NodeId(file.id);
-    let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let node_id = NodeId(node_file.id);
+    let mut heartbeat_timer = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
+    heartbeat_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut poisoned_disks_watch, mut open_disks_watch) =
         (node.watch_poisoned_disks(), node.watch_open_disks());
     let (mut unconfigured_disks, mut log_limiter) = (
@@ -509,7 +516,7 @@ async fn heartbeat_loop(
     loop {
         // Wake up before the next tick if a disk is lost (poisoned), or if a disk opens late.
         tokio::select! {
-            _ = ticks.tick() => {}
+            _ = heartbeat_timer.tick() => {}
             Ok(()) = poisoned_disks_watch.changed() => {}
             Ok(()) = open_disks_watch.changed() => {
                 // If the query for unknown disks fails, carry on. No data is at risk, because a
@@ -517,13 +524,13 @@ async fn heartbeat_loop(
                 // after the disk came into use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
-            error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, file) {
+            error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, node_file) {
                 true => return Ok(StopReason::NoDiskAvailable),
                 false => return Err(error).context("the node cannot continue, because all of its disks failed to open"),
             },
         }
         registration
-            .register_if_needed(metadata, file, disks, node)
+            .register_if_needed(metadata, node_file, disks, node)
             .await?;
         let mut lost_disk_ids: Vec<DiskId> = poisoned_disks_watch.borrow_and_update().clone();
         // If a lost disk can be replaced, exit instead of reporting the loss. The restarted process
@@ -557,7 +564,7 @@ async fn heartbeat_loop(
             }
             lost_disk_ids.extend(
                 unconfigured_disks
-                    .update_and_list_lost(&map, &configured_disk_ids(disks, node, &map)),
+                    .update_and_list_lost(&map, &accounted_for_disk_ids(disks, node, &map)),
             );
         }
         node.set_cluster_map(&map);

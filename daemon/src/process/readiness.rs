@@ -1,7 +1,7 @@
 //! The `/-/ready` endpoint of nodes and metadata replicas (option `ready_listen`). It tells a
 //! rolling restart when it may proceed to the next process.
 
-use crate::hosts::listen_address;
+use crate::hosts::resolve_listen_address;
 use crate::http_server::{self, text_response};
 use anyhow::{Context, Result};
 use hyper::StatusCode;
@@ -70,7 +70,7 @@ impl Readiness {
         if let Some(address) = address {
             let error_context =
                 || format!("failed to listen on {address} (the `ready_listen` option)");
-            let socket_address = listen_address(address).with_context(error_context)?;
+            let socket_address = resolve_listen_address(address).with_context(error_context)?;
             let listener = TcpListener::bind(socket_address)
                 .await
                 .with_context(error_context)?;

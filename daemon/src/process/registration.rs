@@ -22,12 +22,12 @@ use tenfour_types::{DiskId, Epoch, Level, NodeId};
 
 /// The node's most recent registration.
 #[derive(Default)]
-pub(super) struct Registration {
+pub(super) struct NodeRegistration {
     disk_ids: BTreeSet<DiskId>,
     map_epoch: Option<Epoch>,
 }
 
-impl Registration {
+impl NodeRegistration {
     /// Whether `map` is recent enough to include this registration.
     pub(super) fn is_included_in(&self, map: &ClusterMap) -> bool {
         self.map_epoch.is_some_and(|epoch| map.epoch >= epoch)
@@ -38,7 +38,7 @@ impl Registration {
     pub(super) async fn register_if_needed(
         &mut self,
         metadata: &Metadata,
-        node_config: &NodeFile,
+        node_file: &NodeFile,
         disks: &[ConfiguredDisk<'_>],
         node: &Node,
     ) -> Result<()> {
@@ -56,9 +56,9 @@ impl Registration {
             return Ok(());
         }
         let command = ClusterCommand::RegisterNode {
-            node: NodeId(node_config.id),
+            node: NodeId(node_file.id),
             endpoints: advertised_endpoints(node.endpoints(), metadata.level()).await?,
-            rack: node_config.rack.clone(),
+            rack: node_file.rack.clone(),
             disks: disks_to_register
                 .iter()
                 .map(|disk| (disk.id, disk.placement_weight()))

@@ -24,10 +24,10 @@ impl fmt::Display for NodeRemovedError {
     }
 }
 
-/// Whether the node `node_id` was removed from the cluster.
-pub async fn was_removed(metadata: &Metadata, node_id: NodeId) -> Result<bool> {
+/// Whether the node `node` was removed from the cluster.
+pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
     match metadata
-        .cluster_query(ClusterQuery::WasRemoved { node: node_id })
+        .cluster_query(ClusterQuery::WasRemoved { node })
         .await
     {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),

@@ -14,7 +14,7 @@ use tenfour_types::{HostPort, LogLimiter, Scaled};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const REPLACEMENT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves the replicas' addresses now, and after each change that the metadata client reports.
 pub(super) async fn save_addresses_from_client(
@@ -23,13 +23,13 @@ pub(super) async fn save_addresses_from_client(
     mut replicas_watch: watch::Receiver<ReplicaSet>,
 ) {
     loop {
-        let addresses = replicas_watch
+        let replica_addresses = replicas_watch
             .borrow_and_update()
             .addresses
             .values()
             .cloned()
             .collect();
-        save_addresses(&config_path, &cluster_id, addresses).await;
+        save_addresses(&config_path, &cluster_id, replica_addresses).await;
         if replicas_watch.changed().await.is_err() {
             return;
         }
@@ -42,20 +42,20 @@ pub(super) async fn save_addresses_from_server(
     config_path: &Path,
     cluster_id: &str,
 ) -> Infallible {
-    let mut addresses = Vec::new();
+    let mut replica_addresses = Vec::new();
     loop {
-        addresses = server.wait_for_replica_change(&addresses).await;
-        save_addresses(config_path, cluster_id, addresses.clone()).await;
+        replica_addresses = server.wait_for_address_change(&replica_addresses).await;
+        save_addresses(config_path, cluster_id, replica_addresses.clone()).await;
     }
 }
 
-async fn save_addresses(config_path: &Path, cluster_id: &str, addresses: Vec<HostPort>) {
-    if addresses.is_empty() {
+async fn save_addresses(config_path: &Path, cluster_id: &str, replica_addresses: Vec<HostPort>) {
+    if replica_addresses.is_empty() {
         return;
     }
     let (config_path, cluster_id) = (config_path.to_owned(), cluster_id.to_owned());
     let save_task = tokio::task::spawn_blocking(move || {
-        save_known_replicas(&config_path, &cluster_id, &addresses)
+        save_known_replicas(&config_path, &cluster_id, &replica_addresses)
     });
     if let Ok(Err(error)) = save_task.await {
         tracing::info!(
@@ -69,12 +69,12 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, addresses: Vec<Hos
 /// until that succeeds. Does nothing if the old replica has already left all metadata groups (the
 /// Raft groups of the metadata service).
 pub(super) async fn replace_voter_with_retries(
-    cluster: ClusterSection,
+    cluster_section: ClusterSection,
     own_address: HostPort,
     old_replica_id: u64,
 ) {
     let mut log_limiter = LogLimiter::default();
-    while let Err(error) = replace_voter(&cluster, &own_address, old_replica_id).await {
+    while let Err(error) = replace_voter(&cluster_section, &own_address, old_replica_id).await {
         let reason = format!("{error:#}");
         if let Some(suppressed_count) =
             log_limiter.record_occurrence(&reason, Instant::now().into_std())
@@ -84,30 +84,30 @@ pub(super) async fn replace_voter_with_retries(
                 "failed to replace replica {old_replica_id} as a voter; will retry: {reason}"
             );
         }
-        sleep(RETRY_INTERVAL.scaled()).await;
+        sleep(REPLACEMENT_RETRY_INTERVAL.scaled()).await;
     }
 }
 
 async fn replace_voter(
-    cluster: &ClusterSection,
+    cluster_section: &ClusterSection,
     own_address: &HostPort,
     old_replica_id: u64,
 ) -> Result<()> {
-    let metadata = connect(cluster).await?;
+    let metadata = connect(cluster_section).await?;
     let status = metadata.status().await?;
     // Only a group's leader knows its current voters.
-    if let Some(group) = status
+    if let Some(group_status) = status
         .group_statuses()
-        .find(|group| status.leader(group.group).is_none())
+        .find(|group_status| status.leader_id(group_status.group).is_none())
     {
-        bail!("metadata group {} has no leader", group.group);
+        bail!("metadata group {} has no leader", group_status.group);
     }
     // If the cluster can move groups between replicas, the old replica may be only a learner. It
     // must be replaced in that case too.
     let can_move_groups = metadata.group_locations().await?.is_some();
-    let has_old_replica = |group: &GroupStatus| {
-        group.voters.contains(&old_replica_id)
-            || (can_move_groups && group.learners.contains(&old_replica_id))
+    let has_old_replica = |group_status: &GroupStatus| {
+        group_status.voters.contains(&old_replica_id)
+            || (can_move_groups && group_status.learners.contains(&old_replica_id))
     };
     if !status.group_statuses().any(has_old_replica) {
         return Ok(());

@@ -19,13 +19,13 @@ use tenfour_types::{DiskId, NodeId, Scaled};
 /// A directory with the `replace_lost` option may hold a replacement disk, whose id is recorded
 /// only in that directory. If such a directory is unreadable, it could hold any disk, so all disks
 /// in the map count as configured.
-pub fn configured_disk_ids(
+pub fn accounted_for_disk_ids(
     disks: &[ConfiguredDisk<'_>],
     node: &Node,
     map: &ClusterMap,
 ) -> BTreeSet<DiskId> {
     let lost_disk_ids = node.watch_poisoned_disks().borrow().clone();
-    let is_unreadable = |disk: &ConfiguredDisk<'_>| {
+    let may_hold_any_disk = |disk: &ConfiguredDisk<'_>| {
         disk.section.replace_lost
             && node.disk(disk.id).is_none()
             && !lost_disk_ids.contains(&disk.id)
@@ -33,7 +33,7 @@ pub fn configured_disk_ids(
     let possible_replacement_ids = map
         .disks
         .keys()
-        .filter(|_| disks.iter().any(is_unreadable))
+        .filter(|_| disks.iter().any(may_hold_any_disk))
         .copied();
     disks
         .iter()
@@ -47,16 +47,16 @@ pub fn configured_disk_ids(
 pub struct UnconfiguredDisks {
     node_id: NodeId,
     first_noticed_times: BTreeMap<DiskId, Instant>,
-    timeout: Duration,
+    missing_disk_timeout: Duration,
 }
 
 impl UnconfiguredDisks {
-    /// Creates a tracker that reports disks as lost after `timeout`.
-    pub fn new(node_id: NodeId, timeout: Duration) -> Self {
+    /// Creates a tracker that reports disks as lost after `missing_disk_timeout`.
+    pub fn new(node_id: NodeId, missing_disk_timeout: Duration) -> Self {
         Self {
             node_id,
             first_noticed_times: BTreeMap::new(),
-            timeout,
+            missing_disk_timeout,
         }
     }
 
@@ -68,19 +68,21 @@ impl UnconfiguredDisks {
         configured_ids: &BTreeSet<DiskId>,
     ) -> Vec<DiskId> {
         let Self {
-            node_id: node,
+            node_id,
             first_noticed_times,
-            timeout,
+            missing_disk_timeout,
         } = self;
         first_noticed_times.retain(|id, _| !configured_ids.contains(id));
         let is_unconfigured = |(id, disk): &(&DiskId, &Disk)| {
-            disk.node == *node && disk.state != DiskState::Poisoned && !configured_ids.contains(id)
+            disk.node == *node_id
+                && disk.state != DiskState::Poisoned
+                && !configured_ids.contains(id)
         };
         let mut is_lost = |id: &DiskId| {
             let first_noticed_time = first_noticed_times.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
-                    timeout = ?timeout.scaled(),
+                    timeout = ?missing_disk_timeout.scaled(),
                     "a disk that belongs to this node is missing from the node's configuration. \
                      After the timeout, the disk will be marked lost and its shards rebuilt \
                      elsewhere. To keep the disk, add it back to the configuration and restart \
@@ -88,7 +90,7 @@ impl UnconfiguredDisks {
                 );
                 Instant::now()
             });
-            first_noticed_time.elapsed() >= timeout.scaled()
+            first_noticed_time.elapsed() >= missing_disk_timeout.scaled()
         };
         map.disks
             .iter()
@@ -149,9 +151,12 @@ mod tests {
             ..ClusterMap::default()
         };
         let configured_ids = BTreeSet::from([DiskId(15)]);
-        let mut tracker = UnconfiguredDisks::new(NodeId(1), Duration::from_secs(3600));
-        assert_eq!(tracker.update_and_list_lost(&map, &configured_ids), []);
-        let statuses: Vec<_> = tracker
+        let mut unconfigured_disks = UnconfiguredDisks::new(NodeId(1), Duration::from_secs(3600));
+        assert_eq!(
+            unconfigured_disks.update_and_list_lost(&map, &configured_ids),
+            []
+        );
+        let statuses: Vec<_> = unconfigured_disks
             .statuses()
             .map(|status| (status.disk, status.healthy))
             .collect();
@@ -168,8 +173,8 @@ mod tests {
         let all_ids = map.disks.keys().copied().collect();
         assert_eq!(
             (
-                tracker.update_and_list_lost(&map, &all_ids),
-                tracker.statuses().count()
+                unconfigured_disks.update_and_list_lost(&map, &all_ids),
+                unconfigured_disks.statuses().count()
             ),
             (vec![], 0),
             "a disk that is listed in the configuration again should no longer be reported"
@@ -179,7 +184,7 @@ mod tests {
     #[tokio::test]
     async fn unreadable_directory_may_hold_any_replacement_disk() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let disk_config = |id, name: &str, may_create| {
+        let make_disk_config = |id, name: &str, may_create| {
             let dir = temp_dir.path().join(name);
             DiskConfig {
                 id: DiskId(id),
@@ -191,8 +196,8 @@ mod tests {
         let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
         config.fabric = vec![Endpoint::Shm(temp_dir.path().join("fabric.sock")).into()];
         config.disks = vec![
-            disk_config(1, "unread", false),
-            disk_config(2, "good", true),
+            make_disk_config(1, "unread", false),
+            make_disk_config(2, "good", true),
         ];
         std::fs::create_dir_all(config.disks[0].dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
         std::fs::create_dir(&config.disks[1].dir).unwrap();
@@ -223,7 +228,7 @@ mod tests {
                 capacity_bytes: capacity.0,
                 is_blocked_by_leftovers: false,
             }];
-            let configured_ids = configured_disk_ids(&disks, &node, &map);
+            let configured_ids = accounted_for_disk_ids(&disks, &node, &map);
             assert_eq!(
                 UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
                     .update_and_list_lost(&map, &configured_ids),

@@ -9,7 +9,7 @@ use crate::config::{
     AuditSection, ClusterSection, EventsSection, GatewayFile, LogOptions, MetaFile, NodeFile,
     SignInSection,
 };
-use crate::hosts::listen_address;
+use crate::hosts::resolve_listen_address;
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use tenfour_api_rdma::CLIENT_MEMORY_BYTES_MIN;
 use tenfour_gateway::POOL_BYTES_MIN;
 use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_node::STAGING_BYTES_MIN;
-use tenfour_node::config::{CLIENT_BYTES_MIN, REPAIR_BYTES_MIN};
+use tenfour_node::config::{DIRECT_READ_BYTES_MIN, REPAIR_BYTES_MIN};
 use tenfour_node::disk::BLOCK_BYTES;
 use tenfour_rdma::{Endpoint, Fabric};
 use tenfour_report::units::ByteSize;
@@ -34,7 +34,7 @@ pub trait Validate {
     fn validate_options(&self) -> Result<()>;
     /// Checks the files, disks and addresses that the options refer to. Works only on the process's
     /// own host.
-    fn validate_host(&self, config_path: &Path) -> Result<()>;
+    fn validate_on_host(&self, config_path: &Path) -> Result<()>;
     fn tcp_listen_addresses(&self) -> Vec<HostPort>;
 }
 
@@ -54,21 +54,21 @@ fn require_min_size(option_name: &str, size: ByteSize, min_bytes: usize) -> Resu
 
 /// Checks the syntax of all entries in a `listen`, `client_listen` or `rdma_listen` option. Returns
 /// only the TCP `HOST:PORT` entries.
-fn parse_fabric_addresses(option_name: &str, addresses: &[String]) -> Result<Vec<HostPort>> {
+fn parse_tcp_entries(option_name: &str, entries: &[String]) -> Result<Vec<HostPort>> {
     let mut host_ports = Vec::new();
-    for address in addresses {
-        let is_auto_address = address
+    for entry in entries {
+        let is_auto_address = entry
             .strip_prefix("auto:")
             .is_some_and(|port| port.parse::<u16>().is_ok());
-        if let Ok(host_port) = address.strip_prefix("tcp:").unwrap_or(address).parse()
+        if let Ok(host_port) = entry.strip_prefix("tcp:").unwrap_or(entry).parse()
             && !is_auto_address
         {
             host_ports.push(host_port);
             continue;
         }
         ensure!(
-            is_auto_address || address.starts_with('/') || address.parse::<Endpoint>().is_ok(),
-            "{option_name}: {address:?} is neither ADDRESS:PORT nor the absolute path of a socket"
+            is_auto_address || entry.starts_with('/') || entry.parse::<Endpoint>().is_ok(),
+            "{option_name}: {entry:?} is neither ADDRESS:PORT nor the absolute path of a socket"
         );
     }
     Ok(host_ports)
@@ -140,7 +140,7 @@ impl Validate for MetaFile {
         Ok(())
     }
 
-    fn validate_host(&self, config_path: &Path) -> Result<()> {
+    fn validate_on_host(&self, config_path: &Path) -> Result<()> {
         meta::server_config(self, meta::may_bootstrap(config_path, self))?;
         if tenfour_metadata::restore::is_vacant(&self.dir).unwrap_or(false) {
             crate::mounts::require_disk_mounted(&self.dir)?;
@@ -165,13 +165,13 @@ impl Validate for NodeFile {
             !self.listen.is_empty(),
             "`listen` must contain at least one address"
         );
-        for address in parse_fabric_addresses("listen", &self.listen)? {
+        for address in parse_tcp_entries("listen", &self.listen)? {
             ensure!(
                 !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
                 "listen: {address} is a wildcard address; specify the address that gateways should connect to"
             );
         }
-        for address in parse_fabric_addresses("client_listen", &self.client_listen)? {
+        for address in parse_tcp_entries("client_listen", &self.client_listen)? {
             ensure!(
                 !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),
                 "client_listen: {address} is a wildcard address; specify the address that clients should connect to"
@@ -182,19 +182,19 @@ impl Validate for NodeFile {
         }
         require_short_socket_paths("client_listen", &self.client_listen)?;
         if let Some(size) = self.client_memory {
-            require_min_size("client_memory", size, CLIENT_BYTES_MIN)?;
+            require_min_size("client_memory", size, DIRECT_READ_BYTES_MIN)?;
         }
         if self.client_token_memory.0 > 0 {
             require_min_size(
                 "client_token_memory",
                 self.client_token_memory,
-                CLIENT_BYTES_MIN,
+                DIRECT_READ_BYTES_MIN,
             )?;
         }
         require_min_size("staging", self.staging, STAGING_BYTES_MIN)?;
         require_min_size("segment", self.segment, 4 * RECORD_BYTES_MAX)?;
         ensure!(
-            self.segment <= ByteSize::mib(1024)
+            self.segment <= ByteSize::from_mib(1024)
                 && self.segment.as_usize().is_multiple_of(BLOCK_BYTES),
             "`segment` must be a multiple of 4KiB, and at most 1GiB"
         );
@@ -221,8 +221,8 @@ impl Validate for NodeFile {
         Ok(())
     }
 
-    fn validate_host(&self, _: &Path) -> Result<()> {
-        self.cluster.cluster_key()?;
+    fn validate_on_host(&self, _: &Path) -> Result<()> {
+        self.cluster.read_cluster_key()?;
         node::listen_endpoints(self)?;
         node::client_listen_endpoints(self)?;
         node::client_dc_memory_bytes(self)?;
@@ -233,10 +233,10 @@ impl Validate for NodeFile {
     }
 
     fn tcp_listen_addresses(&self) -> Vec<HostPort> {
-        let addresses = parse_fabric_addresses("listen", &self.listen).unwrap_or_default();
+        let addresses = parse_tcp_entries("listen", &self.listen).unwrap_or_default();
         addresses
             .into_iter()
-            .chain(parse_fabric_addresses("client_listen", &self.client_listen).unwrap_or_default())
+            .chain(parse_tcp_entries("client_listen", &self.client_listen).unwrap_or_default())
             .chain(self.ready_listen.clone())
             .collect()
     }
@@ -252,16 +252,16 @@ impl Validate for GatewayFile {
         gateway::validate_lifecycle_day(self.lifecycle_day)?;
         gateway::validate_bucket_log_interval(self.bucket_logs_every)?;
         if !["auto", "cpu", "gpu"].contains(&self.codec.as_str()) {
-            codec::open(&self.codec)?;
+            codec::open_encoder(&self.codec)?;
         }
         require_min_size("pool", self.pool, POOL_BYTES_MIN)?;
-        parse_fabric_addresses("rdma_listen", &self.rdma_listen)?;
+        parse_tcp_entries("rdma_listen", &self.rdma_listen)?;
         require_short_socket_paths("rdma_listen", &self.rdma_listen)?;
         if !self.rdma_listen.is_empty() {
             require_min_size("rdma_memory", self.rdma_memory, CLIENT_MEMORY_BYTES_MIN)?;
         }
         if let Some(proxies) = &self.proxies {
-            proxies.to_proxies()?;
+            proxies.to_trusted_proxies()?;
         }
         for section in self.events.iter().cloned() {
             EventsSection {
@@ -275,22 +275,22 @@ impl Validate for GatewayFile {
                 client_secret_file: None,
                 ..section
             }
-            .config()?;
+            .to_config()?;
         }
         if let Some(section) = self.audit.clone() {
             AuditSection {
                 token_file: None,
                 ..section
             }
-            .config()?;
+            .to_audit_config()?;
         }
         self.kms
             .iter()
             .try_for_each(|section| section.to_service_config().map(drop))
     }
 
-    fn validate_host(&self, _: &Path) -> Result<()> {
-        let config = gateway::gateway_config(self, &codec::open(&self.codec)?)?;
+    fn validate_on_host(&self, _: &Path) -> Result<()> {
+        let config = gateway::gateway_config(self, &codec::open_encoder(&self.codec)?)?;
         tenfour_outbound::events::EventTargets::new(&config.events)?;
         gateway::http_config(self)?;
         gateway::admin_config(self)?;
@@ -299,7 +299,7 @@ impl Validate for GatewayFile {
             tls.check()?;
         }
         if let Some(section) = &self.audit {
-            section.config()?;
+            section.to_audit_config()?;
             let audit_log_dir = section.file.as_deref().map(crate::files::parent_dir);
             ensure!(
                 audit_log_dir.is_none_or(Path::is_dir),
@@ -308,17 +308,17 @@ impl Validate for GatewayFile {
             );
         }
         for section in &self.sign_in {
-            section.config()?;
+            section.to_config()?;
         }
         for address in self.console.iter().chain(&self.metrics) {
-            listen_address(address)?;
+            resolve_listen_address(address)?;
         }
         require_local_addresses(&self.tcp_listen_addresses())
     }
 
     fn tcp_listen_addresses(&self) -> Vec<HostPort> {
         let rdma_addresses =
-            parse_fabric_addresses("rdma_listen", &self.rdma_listen).unwrap_or_default();
+            parse_tcp_entries("rdma_listen", &self.rdma_listen).unwrap_or_default();
         let http_addresses = self
             .console
             .iter()

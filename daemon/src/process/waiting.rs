@@ -12,15 +12,17 @@ use tokio::time::{Instant, sleep};
 
 /// Initial and maximum backoff between connection attempts. The backoff limits the load when all
 /// processes of a cluster are waiting at once.
-const CONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+const CONNECT_BACKOFF_MIN_MAX: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(2));
 /// Initial and maximum backoff between retries of a metadata request.
-const REQUEST_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const REQUEST_BACKOFF_MIN_MAX: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(4));
 
 /// Calls `connect` until it succeeds or fails with a non-transient error.
 pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> Result<Metadata> {
     let (mut log_limiter, mut backoff) = (
         LogLimiter::default(),
-        Backoff::new(CONNECT_BACKOFF.0, CONNECT_BACKOFF.1),
+        Backoff::new(CONNECT_BACKOFF_MIN_MAX.0, CONNECT_BACKOFF_MIN_MAX.1),
     );
     loop {
         match connect().await {
@@ -48,7 +50,7 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
 ) -> Result<T, MetadataError> {
     let (mut log_limiter, mut backoff) = (
         LogLimiter::default(),
-        Backoff::new(REQUEST_BACKOFF.0, REQUEST_BACKOFF.1),
+        Backoff::new(REQUEST_BACKOFF_MIN_MAX.0, REQUEST_BACKOFF_MIN_MAX.1),
     );
     loop {
         match send_request().await {

@@ -22,7 +22,7 @@ const BACKUP_ONLY_DELAY: Duration = Duration::from_secs(10);
 /// Waits for `connect_future`. If that takes longer than `BACKUP_ONLY_DELAY`, serves the metadata
 /// backups until the future completes.
 pub(super) async fn serve_backups_until<T>(
-    node_config: &NodeFile,
+    node_file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
     connect_future: impl Future<Output = T>,
 ) -> T {
@@ -30,7 +30,7 @@ pub(super) async fn serve_backups_until<T>(
     loop {
         let delayed_start = async {
             sleep(BACKUP_ONLY_DELAY.scaled()).await;
-            start_backup_only_node(node_config, listen_endpoints).await
+            start_backup_only_node(node_file, listen_endpoints).await
         };
         let start_result = tokio::select! {
             connect_result = connect_future.as_mut() => return connect_result,
@@ -67,11 +67,11 @@ pub(super) async fn serve_backups_until<T>(
 /// trusted without consulting the metadata service, which is safe because this mode writes no
 /// shards. Returns `None` if there are no disks, as on a new host.
 async fn start_backup_only_node(
-    node_config: &NodeFile,
+    node_file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
 ) -> Result<Option<Node>> {
-    let (cluster_id, node_id) = (node_config.cluster.cluster_id()?, NodeId(node_config.id));
-    let disk_config = |section: &DiskSection| {
+    let (cluster_id, node_id) = (node_file.cluster.cluster_id()?, NodeId(node_file.id));
+    let to_disk_config = |section: &DiskSection| {
         let superblock = read_superblock_from_dir(&section.dir).ok().flatten();
         let superblock = superblock
             .filter(|superblock| (superblock.cluster, superblock.node) == (cluster_id, node_id))?;
@@ -83,7 +83,7 @@ async fn start_backup_only_node(
             may_create: false,
         })
     };
-    let disks: Vec<DiskConfig> = node_config.disks.iter().filter_map(disk_config).collect();
+    let disks: Vec<DiskConfig> = node_file.disks.iter().filter_map(to_disk_config).collect();
     if disks.is_empty() {
         return Ok(None);
     }
@@ -91,10 +91,10 @@ async fn start_backup_only_node(
         fabric: listen_endpoints.to_vec(),
         disks,
         staging_bytes: STAGING_BYTES_MIN,
-        segment_bytes: u32::try_from(node_config.segment.0)
+        segment_bytes: u32::try_from(node_file.segment.0)
             .context("the `segment` option must be less than 4GiB")?,
         backups_only: true,
-        ..NodeConfig::new(cluster_id, node_config.cluster.cluster_key()?, node_id)
+        ..NodeConfig::new(cluster_id, node_file.cluster.read_cluster_key()?, node_id)
     };
     Ok(Some(Node::start(config).await?))
 }

@@ -40,10 +40,10 @@ pub async fn read_per_gateway(socket_paths: &[PathBuf]) -> Vec<(String, Counters
 /// Returns the name and request metrics of each gateway that responds. The paths passed in are
 /// those of the counter sockets.
 pub async fn read_request_metrics<T: DeserializeOwned>(
-    socket_paths: &[PathBuf],
+    counter_socket_paths: &[PathBuf],
 ) -> Vec<(String, T)> {
     read_from_each_socket(
-        socket_paths
+        counter_socket_paths
             .iter()
             .map(|path| request_metrics_socket_path(path))
             .collect(),
@@ -129,15 +129,15 @@ pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<Stag
         .collect()
 }
 
-/// Adds each counter's increase between the two snapshots to that counter's entry in `sums`.
+/// Adds each counter's increase between the two snapshots to that counter's entry in `total_increases`.
 pub fn add_counter_increases(
-    sums: &mut Counters,
+    total_increases: &mut Counters,
     old_counters: &Counters,
     new_counters: &Counters,
 ) {
     for (name, value) in new_counters {
         let counter_increase = value.saturating_sub(old_counters.get(name).copied().unwrap_or(0));
-        *sums.entry(name.clone()).or_default() += counter_increase;
+        *total_increases.entry(name.clone()).or_default() += counter_increase;
     }
 }
 

@@ -29,9 +29,9 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
 }
 
 /// Returns the lines about encryption keys for `tenfour status`. The result is empty if the cluster
-/// has no keys, unless a gateway has a missing or wrong master key. `counters` holds the counters
+/// has no keys, unless a gateway has a missing or wrong master key. `gateway_totals` holds the counters
 /// summed over all gateways.
-pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<String> {
+pub fn key_status_lines(config: &Config, gateway_totals: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
     let (key_count, pending_deletion_count) = (
         keyring.keys().count(),
@@ -54,7 +54,7 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
         ));
     }
     let counter_value = |name: &str| {
-        counters
+        gateway_totals
             .and_then(|counters| counters.get(name))
             .copied()
             .unwrap_or(0)
@@ -84,10 +84,10 @@ pub fn describe_restored_keys(
     let keyring = Keyring::from_config(config);
     let key_count = keyring.keys().count();
     let master_key_ids = keyring.master_key_names();
-    let missing_master_key_count = available_master_keys.map(|keys| {
+    let missing_master_key_count = available_master_keys.map(|master_keys| {
         master_key_ids
             .iter()
-            .filter(|master_key_id| keys.find(master_key_id).is_none())
+            .filter(|master_key_id| master_keys.find(master_key_id).is_none())
             .count()
     });
     let master_key_ids_text = master_key_ids

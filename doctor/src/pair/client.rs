@@ -36,17 +36,21 @@ const SKEW_FATAL_THRESHOLD: Duration = Duration::from_mins(15);
 
 /// Checks the network path to the host `peer`.
 pub async fn check_network_path(
-    root: &HostRoot,
+    host_root: &HostRoot,
     host_config: &HostConfig,
     peer: &str,
 ) -> Result<Vec<Finding>> {
-    let (key, address) = (cluster_key(host_config)?, parse_address(peer)?);
+    let (key, peer_host_port) = (cluster_key(host_config)?, parse_peer_address(peer)?);
     let connect_timeout = CONNECT_TIMEOUT.scaled();
-    let connect_result = timeout(connect_timeout, connect_stream(&address, connect_timeout)).await;
+    let connect_result = timeout(
+        connect_timeout,
+        connect_stream(&peer_host_port, connect_timeout),
+    )
+    .await;
     let connect_result = connect_result.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connect_result.with_context(|| {
         format!(
-            "failed to connect to {address}: run `tenfour doctor --serve` on that host, and allow TCP \
+            "failed to connect to {peer_host_port}: run `tenfour doctor --serve` on that host, and allow TCP \
              and UDP to that port"
         )
     })?;
@@ -60,20 +64,20 @@ pub async fn check_network_path(
     );
     let mut session = DoctorSession::handshake(stream, &key, HandshakeRole::Client)
         .await
-        .with_context(|| address.to_string())?;
+        .with_context(|| peer_host_port.to_string())?;
     let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
         .await
         .context("timed out waiting for the peer to send its interface and port information")??;
     let peer_info = peer_info.with_context(|| {
         format!(
-            "{address} closed the connection: see the output of `tenfour doctor --serve` on that \
+            "{peer_host_port} closed the connection: see the output of `tenfour doctor --serve` on that \
              host"
         )
     })?;
     let mut findings = check_latency_and_clock_skew(&mut session, peer_address.ip()).await?;
     findings.extend(
         check_mtu(
-            root,
+            host_root,
             local_ip,
             peer_address,
             &peer_info,
@@ -102,7 +106,7 @@ pub async fn check_network_path(
 }
 
 /// Parses `host` or `host:port`. The port defaults to `DEFAULT_PORT`.
-fn parse_address(text: &str) -> Result<HostPort> {
+fn parse_peer_address(text: &str) -> Result<HostPort> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(HostPort::Ip(SocketAddr::new(ip, DEFAULT_PORT)));
     }
@@ -182,15 +186,15 @@ fn skew_finding(skew: Duration, min_round_trip: Duration, peer_ip: IpAddr) -> Fi
 }
 
 async fn check_mtu(
-    root: &HostRoot,
+    host_root: &HostRoot,
     local_ip: IpAddr,
     peer_address: SocketAddr,
     peer_info: &PeerInfo,
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
-    let interface = outgoing_interface(root, local_ip, peer_address.ip());
+    let interface = outgoing_interface(host_root, local_ip, peer_address.ip());
     let (Some(local_mtu), Some(peer_mtu)) = (
-        read_interface_mtu(root, interface.as_deref()),
+        read_interface_mtu(host_root, interface.as_deref()),
         peer_info.mtu,
     ) else {
         return Ok(vec![Finding::unchecked(
@@ -285,10 +289,10 @@ async fn check_roce_port(
             Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer_ip}"))
         );
     }
-    let destination = SocketAddr::new(peer_ip, ROCE_PORT);
+    let peer_roce_address = SocketAddr::new(peer_ip, ROCE_PORT);
     let probe_bytes = super::datagrams::PACKET_BYTES_MIN;
     Ok(
-        match probe_path_mtu(local_ip, destination, peer_info.token, probe_bytes).await? {
+        match probe_path_mtu(local_ip, peer_roce_address, peer_info.token, probe_bytes).await? {
             Some(_) => Finding::ok(
                 TOPIC,
                 format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer_ip}"),
@@ -340,9 +344,9 @@ mod tests {
             ("fd00::5", "[fd00::5]:9301"),
             ("storage-2.lan", "storage-2.lan:9301"),
         ] {
-            assert_eq!(parse_address(text).unwrap().to_string(), expected);
+            assert_eq!(parse_peer_address(text).unwrap().to_string(), expected);
         }
-        assert!(parse_address("10.0.0.300").is_err());
+        assert!(parse_peer_address("10.0.0.300").is_err());
     }
 
     #[test]

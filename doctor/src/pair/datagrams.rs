@@ -36,26 +36,26 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Echoes the datagrams from `peer_ip` that start with `token`, a random value that identifies the
+/// Echoes the datagrams from `peer_ip` that start with `session_token`, a random value that identifies the
 /// session. Never returns. If `socket` is `None`, just waits forever.
 pub async fn echo_datagrams(
     socket: Option<&UdpSocket>,
-    token: [u8; 16],
+    session_token: [u8; 16],
     peer_ip: IpAddr,
 ) -> Infallible {
     let Some(socket) = socket else {
         return std::future::pending().await;
     };
-    let mut datagram = vec![0; PACKET_BYTES_MAX];
+    let mut buf = vec![0; PACKET_BYTES_MAX];
     loop {
-        match socket.recv_from(&mut datagram).await {
+        match socket.recv_from(&mut buf).await {
             Ok((len, source))
-                if source.ip().to_canonical() == peer_ip && datagram.starts_with(&token) =>
+                if source.ip().to_canonical() == peer_ip && buf.starts_with(&session_token) =>
             {
                 // Ignore send errors. If the datagram exceeds this host's MTU, the peer is meant to
                 // get no echo.
                 let _ = socket
-                    .send_to(datagram.get(..len).unwrap_or_default(), source)
+                    .send_to(buf.get(..len).unwrap_or_default(), source)
                     .await;
             }
             Ok(_) => {}
@@ -69,7 +69,7 @@ pub async fn echo_datagrams(
 pub async fn probe_path_mtu(
     source_ip: IpAddr,
     destination: SocketAddr,
-    token: [u8; 16],
+    session_token: [u8; 16],
     max_bytes: usize,
 ) -> io::Result<Option<usize>> {
     let socket = bind_no_fragment(SocketAddr::new(source_ip, 0)).await?;
@@ -80,16 +80,22 @@ pub async fn probe_path_mtu(
         HEADER_BYTES_V6
     };
     let max_bytes = max_bytes.min(PACKET_BYTES_MAX);
-    if !send_and_await_echo(&socket, token, PACKET_BYTES_MIN - header_bytes).await {
+    if !send_and_await_echo(&socket, session_token, PACKET_BYTES_MIN - header_bytes).await {
         return Ok(None);
     }
-    if send_and_await_echo(&socket, token, max_bytes.saturating_sub(header_bytes)).await {
+    if send_and_await_echo(
+        &socket,
+        session_token,
+        max_bytes.saturating_sub(header_bytes),
+    )
+    .await
+    {
         return Ok(Some(max_bytes));
     }
     let (mut largest_echoed_bytes, mut smallest_lost_bytes) = (PACKET_BYTES_MIN, max_bytes);
     while smallest_lost_bytes - largest_echoed_bytes > 1 {
         let probe_bytes = largest_echoed_bytes.midpoint(smallest_lost_bytes);
-        if send_and_await_echo(&socket, token, probe_bytes - header_bytes).await {
+        if send_and_await_echo(&socket, session_token, probe_bytes - header_bytes).await {
             largest_echoed_bytes = probe_bytes;
         } else {
             smallest_lost_bytes = probe_bytes;
@@ -98,12 +104,16 @@ pub async fn probe_path_mtu(
     Ok(Some(largest_echoed_bytes))
 }
 
-async fn send_and_await_echo(socket: &UdpSocket, token: [u8; 16], payload_bytes: usize) -> bool {
+async fn send_and_await_echo(
+    socket: &UdpSocket,
+    session_token: [u8; 16],
+    payload_bytes: usize,
+) -> bool {
     let (mut datagram, mut response) = (
-        vec![0; payload_bytes.max(token.len())],
+        vec![0; payload_bytes.max(session_token.len())],
         vec![0; PACKET_BYTES_MAX],
     );
-    datagram[..token.len()].copy_from_slice(&token);
+    datagram[..session_token.len()].copy_from_slice(&session_token);
     for _ in 0..ATTEMPTS_PER_SIZE {
         if let Err(error) = socket.send(&datagram).await
             && error.raw_os_error() == Some(libc::EMSGSIZE)
@@ -125,14 +135,18 @@ async fn send_and_await_echo(socket: &UdpSocket, token: [u8; 16], payload_bytes:
 
 /// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`. That table is IPv4
 /// only, so this returns `None` for a remote IPv6 peer.
-pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) -> Option<String> {
+pub fn outgoing_interface(
+    host_root: &HostRoot,
+    local_ip: IpAddr,
+    peer_ip: IpAddr,
+) -> Option<String> {
     if local_ip == peer_ip || peer_ip.is_loopback() {
         return Some("lo".to_owned());
     }
     let IpAddr::V4(peer_ipv4) = peer_ip else {
         return None;
     };
-    let route_table = root.read_text("proc/net/route")?;
+    let route_table = host_root.read_text("proc/net/route")?;
     let parse_hex_ipv4 = |hex_digits: &str| {
         Some(Ipv4Addr::from(u32::from_str_radix(hex_digits, 16).ok()?.to_ne_bytes()).to_bits())
     };
@@ -150,8 +164,9 @@ pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) ->
         .map(|(_, interface)| interface)
 }
 
-pub fn read_interface_mtu(root: &HostRoot, interface_name: Option<&str>) -> Option<usize> {
-    root.read_number(format!("sys/class/net/{}/mtu", interface_name?))?
+pub fn read_interface_mtu(host_root: &HostRoot, interface_name: Option<&str>) -> Option<usize> {
+    host_root
+        .read_number(format!("sys/class/net/{}/mtu", interface_name?))?
         .try_into()
         .ok()
 }
@@ -168,11 +183,11 @@ mod tests {
         let small_mtu_echo_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = small_mtu_echo_socket.local_addr().unwrap();
         tokio::spawn(async move {
-            let mut datagram = vec![0; PACKET_BYTES_MAX];
-            while let Ok((len, source)) = small_mtu_echo_socket.recv_from(&mut datagram).await {
+            let mut buf = vec![0; PACKET_BYTES_MAX];
+            while let Ok((len, source)) = small_mtu_echo_socket.recv_from(&mut buf).await {
                 if len + HEADER_BYTES_V4 <= 1500 {
                     small_mtu_echo_socket
-                        .send_to(&datagram[..len], source)
+                        .send_to(&buf[..len], source)
                         .await
                         .unwrap();
                 }
@@ -216,7 +231,7 @@ mod tests {
 
     #[test]
     fn outgoing_interface_is_found_in_route_table() {
-        let (_dir, root) = fake_host(&[
+        let (_dir, host_root) = fake_host(&[
             (
                 "proc/net/route",
                 "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
@@ -226,7 +241,11 @@ mod tests {
             ("sys/class/net/eth1/mtu", "9000"),
         ]);
         let interface_to = |peer_ip: &str| {
-            outgoing_interface(&root, "10.0.0.4".parse().unwrap(), peer_ip.parse().unwrap())
+            outgoing_interface(
+                &host_root,
+                "10.0.0.4".parse().unwrap(),
+                peer_ip.parse().unwrap(),
+            )
         };
         assert_eq!(
             (
@@ -236,6 +255,6 @@ mod tests {
             (Some("eth1"), Some("eth0"))
         );
         assert_eq!(interface_to("10.0.0.4").as_deref(), Some("lo"));
-        assert_eq!(read_interface_mtu(&root, Some("eth1")), Some(9000));
+        assert_eq!(read_interface_mtu(&host_root, Some("eth1")), Some(9000));
     }
 }

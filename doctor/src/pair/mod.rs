@@ -21,11 +21,11 @@ const ROCE_PORT: u16 = 4791;
 
 /// Returns the cluster key, which the two hosts use to authenticate each other.
 fn cluster_key(host_config: &HostConfig) -> Result<ClusterKey> {
-    let cluster = host_config.cluster.as_ref();
+    let cluster = host_config.cluster_section.as_ref();
     let cluster = cluster.context(
         "both hosts need the cluster key to authenticate: pass a configuration file with --config",
     )?;
-    cluster.cluster_key()
+    cluster.read_cluster_key()
 }
 
 #[cfg(test)]
@@ -38,7 +38,11 @@ mod tests {
     use std::sync::Arc;
     use tokio::net::TcpListener;
 
-    fn host_config_with_key(key_byte: u8, dir: &tempfile::TempDir, ports: &[u16]) -> HostConfig {
+    fn host_config_with_key(
+        key_byte: u8,
+        dir: &tempfile::TempDir,
+        listen_ports: &[u16],
+    ) -> HostConfig {
         let key_file = dir.path().join(format!("{key_byte}.key"));
         std::fs::write(&key_file, hex::encode([key_byte; 32])).unwrap();
         let cluster_toml = format!(
@@ -52,19 +56,19 @@ mod tests {
         };
         let role = Role {
             name: "node",
-            endpoints: ports.iter().map(make_endpoint).collect(),
+            endpoints: listen_ports.iter().map(make_endpoint).collect(),
             ..Role::default()
         };
         HostConfig {
             roles: vec![role],
-            cluster: toml::from_str(&cluster_toml).ok(),
+            cluster_section: toml::from_str(&cluster_toml).ok(),
             ..HostConfig::default()
         }
     }
 
-    async fn run_checks(client_key_byte: u8) -> Result<Vec<Finding>> {
+    async fn check_loopback_path(client_key_byte: u8) -> Result<Vec<Finding>> {
         let dir = tempfile::tempdir()?;
-        let root = Arc::new(HostRoot::new("/"));
+        let host_root = Arc::new(HostRoot::new("/"));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let peer_address = listener.local_addr()?.to_string();
         // Configure one port that is in use and one that is free.
@@ -75,29 +79,29 @@ mod tests {
             &dir,
             &[occupied_listener.local_addr()?.port(), free_port],
         );
-        let server_root = root.clone();
+        let server_host_root = host_root.clone();
         let server_task = tokio::spawn(async move {
             accept_loop(
-                &server_root,
+                &server_host_root,
                 &server_config,
                 &cluster_key(&server_config)?,
                 &listener,
             )
             .await
         });
-        let findings = check_network_path(
-            &root,
+        let check_result = check_network_path(
+            &host_root,
             &host_config_with_key(client_key_byte, &dir, &[]),
             &peer_address,
         )
         .await;
         server_task.abort();
-        findings
+        check_result
     }
 
     #[tokio::test]
     async fn path_is_measured() {
-        let findings = run_checks(7).await.unwrap();
+        let findings = check_loopback_path(7).await.unwrap();
         // The severity depends on this machine's load, so it is not checked.
         assert_eq!(
             find_by_prefix(&findings, "round trip to 127.0.0.1").topic,
@@ -120,7 +124,7 @@ mod tests {
 
     #[tokio::test]
     async fn wrong_key_is_rejected() {
-        let error = format!("{:#}", run_checks(8).await.unwrap_err());
+        let error = format!("{:#}", check_loopback_path(8).await.unwrap_err());
         assert!(error.contains("key"), "{error}");
     }
 

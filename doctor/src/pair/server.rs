@@ -26,7 +26,11 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Serves `tenfour doctor --peer` sessions from other hosts until a shutdown signal arrives.
-pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAddr) -> Result<()> {
+pub async fn serve(
+    host_root: &HostRoot,
+    host_config: &HostConfig,
+    address: SocketAddr,
+) -> Result<()> {
     let key = cluster_key(host_config)?;
     let listener = TcpListener::bind(address)
         .await
@@ -36,14 +40,14 @@ pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAdd
          Press Ctrl-C to stop"
     ));
     tokio::select! {
-        result = accept_loop(root, host_config, &key, &listener) => result,
+        result = accept_loop(host_root, host_config, &key, &listener) => result,
         result = wait_for_shutdown_signal(false) => result,
     }
 }
 
 /// Serves peers one at a time.
 pub(super) async fn accept_loop(
-    root: &HostRoot,
+    host_root: &HostRoot,
     host_config: &HostConfig,
     key: &ClusterKey,
     listener: &TcpListener,
@@ -55,7 +59,7 @@ pub(super) async fn accept_loop(
         };
         let result = timeout(
             SESSION_TIMEOUT.scaled(),
-            serve_peer(root, host_config, key, stream, peer_address),
+            serve_peer(host_root, host_config, key, stream, peer_address),
         )
         .await;
         match result
@@ -77,14 +81,14 @@ pub(super) async fn accept_loop(
 }
 
 async fn serve_peer(
-    root: &HostRoot,
+    host_root: &HostRoot,
     host_config: &HostConfig,
     key: &ClusterKey,
     stream: TcpStream,
     peer_address: SocketAddr,
 ) -> Result<()> {
     let local_address = stream.local_addr()?;
-    let (local_ip, peer_ip, token) = (
+    let (local_ip, peer_ip, session_token) = (
         local_address.ip().to_canonical(),
         peer_address.ip().to_canonical(),
         rand::random(),
@@ -95,17 +99,20 @@ async fn serve_peer(
         echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
     // Echo on the RoCE port only if this host has no RDMA device, since a device would consume
     // those packets.
-    let roce_socket = match devices::list_rdma_ports(root).is_empty() {
+    let roce_socket = match devices::list_rdma_ports(host_root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(local_ip, ROCE_PORT))
             .await
             .ok(),
         false => None,
     };
     let (test_ports, _listeners) = open_test_ports(host_config, local_ip).await;
-    let mtu = read_interface_mtu(root, outgoing_interface(root, local_ip, peer_ip).as_deref());
+    let mtu = read_interface_mtu(
+        host_root,
+        outgoing_interface(host_root, local_ip, peer_ip).as_deref(),
+    );
     session
         .send(&PeerInfo {
-            token,
+            token: session_token,
             mtu,
             echoes_roce: roce_socket.is_some(),
             test_ports,
@@ -119,8 +126,8 @@ async fn serve_peer(
     };
     tokio::select! {
         result = serve_time_requests => result,
-        never = echo_datagrams(Some(&echo_socket), token, peer_ip) => match never {},
-        never = echo_datagrams(roce_socket.as_ref(), token, peer_ip) => match never {},
+        never = echo_datagrams(Some(&echo_socket), session_token, peer_ip) => match never {},
+        never = echo_datagrams(roce_socket.as_ref(), session_token, peer_ip) => match never {},
     }
 }
 

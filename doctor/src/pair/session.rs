@@ -70,11 +70,11 @@ impl DoctorSession {
     pub async fn handshake(
         mut stream: TcpStream,
         key: &ClusterKey,
-        role: HandshakeRole,
+        handshake_role: HandshakeRole,
     ) -> Result<Self> {
         stream.set_nodelay(true)?;
         let handshake_future = async {
-            match role {
+            match handshake_role {
                 HandshakeRole::Client => initiate_session(&mut stream, key, PROTOCOL_HELLO).await,
                 HandshakeRole::Server => accept_session(&mut stream, key, PROTOCOL_HELLO).await,
             }

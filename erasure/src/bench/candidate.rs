@@ -61,7 +61,7 @@ pub(super) fn split_sources_and_outputs<'a>(
     source_indices: &[usize; DATA_SHARDS],
     output_indices: &[usize],
 ) -> ([&'a [u8]; DATA_SHARDS], Vec<&'a mut [u8]>) {
-    let mut inputs: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
+    let mut sources: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
     let mut outputs = Vec::with_capacity(output_indices.len());
     for (index, shard) in shards.iter_mut().enumerate() {
         if output_indices.contains(&index) {
@@ -69,10 +69,10 @@ pub(super) fn split_sources_and_outputs<'a>(
         } else if let Some(source_position) =
             source_indices.iter().position(|source| *source == index)
         {
-            inputs[source_position] = shard;
+            sources[source_position] = shard;
         }
     }
-    (inputs, outputs)
+    (sources, outputs)
 }
 
 /// Returns the source shards and matrix rows from which the operation's output shards are computed.

@@ -26,9 +26,6 @@ pub use machine::describe_machine;
 pub use report::{Report, ThroughputResult};
 pub use rounds::measure;
 
-#[allow(deprecated, reason = "re-exports the deprecated names")]
-pub use crate::deprecated::bench::{Row, machine};
-
 /// What to measure, and for how long.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -148,4 +145,15 @@ pub enum BenchError {
          run on this processor"
     )]
     NoReference,
+}
+
+/// Former name of [`ThroughputResult`].
+#[deprecated(note = "renamed to `ThroughputResult`")]
+pub type Row = ThroughputResult;
+
+/// Former name of [`describe_machine`].
+#[deprecated(note = "renamed to `describe_machine`")]
+#[must_use]
+pub fn machine() -> String {
+    describe_machine()
 }

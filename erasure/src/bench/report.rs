@@ -4,7 +4,7 @@
 use std::fmt;
 
 use crate::bench::baselines::{ISA_L_AVX2_NAME, ISA_L_NAME, MEMORY_BANDWIDTH_NAME, REFERENCE_NAME};
-use crate::bench::samples::{Entry, Samples, median};
+use crate::bench::samples::{Entry, ThroughputSamples, median};
 use crate::bench::{Operation, Residency};
 
 /// All results of a benchmark run.
@@ -45,7 +45,7 @@ pub struct ThroughputResult {
 impl ThroughputResult {
     pub(super) fn new(
         series: &Entry,
-        samples: &Samples,
+        samples: &ThroughputSamples,
         shard_bytes: usize,
         residency: Residency,
     ) -> Self {
@@ -104,7 +104,7 @@ static GOALS: [ThroughputGoal; 7] = {
 
 /// Evaluates the goals that apply to these samples.
 pub(super) fn evaluate_goals(
-    samples: &Samples,
+    samples: &ThroughputSamples,
     shard_bytes: usize,
     residency: Residency,
 ) -> Vec<GoalResult> {
@@ -145,11 +145,11 @@ impl fmt::Display for Report {
         }
         for GoalResult {
             goal,
-            measured_ratio: ratio,
+            measured_ratio,
         } in &self.goal_results
         {
             let (subject, baseline) = (goal.subject, goal.baseline);
-            let case_label = format!(
+            let size_and_cache_label = format!(
                 "{} {}",
                 format_size(goal.shard_bytes),
                 goal.residency.name()
@@ -160,18 +160,18 @@ impl fmt::Display for Report {
                 baseline.0
             };
             let goal_label = format!(
-                "{} {}, {case_label}, vs {baseline_name}",
+                "{} {}, {size_and_cache_label}, vs {baseline_name}",
                 subject.0,
                 subject.1.name()
             );
-            let missed_suffix = if *ratio < goal.min_ratio {
+            let missed_suffix = if *measured_ratio < goal.min_ratio {
                 "  goal missed"
             } else {
                 ""
             };
             writeln!(
                 formatter,
-                "{goal_label:<66}{ratio:>8.2}{:>10.2}{missed_suffix}",
+                "{goal_label:<66}{measured_ratio:>8.2}{:>10.2}{missed_suffix}",
                 goal.min_ratio
             )?;
         }

@@ -10,7 +10,7 @@ use crate::bench::baselines::{MEMORY_BANDWIDTH_NAME, REFERENCE_NAME, baselines};
 use crate::bench::candidate::{Candidate, builtin_candidates};
 use crate::bench::machine::describe_machine;
 use crate::bench::report::{Report, ThroughputResult, evaluate_goals};
-use crate::bench::samples::{Entry, Samples};
+use crate::bench::samples::{Entry, ThroughputSamples};
 use crate::bench::stripes::{Region, Shards};
 use crate::bench::{BenchError, Operation, Options, Residency};
 
@@ -55,7 +55,7 @@ pub fn measure(
                 samples
                     .entries
                     .iter()
-                    .map(|entry| ThroughputResult::new(entry, &samples, shard_bytes, residency)),
+                    .map(|series| ThroughputResult::new(series, &samples, shard_bytes, residency)),
             );
             goal_results.extend(evaluate_goals(&samples, shard_bytes, residency));
         }
@@ -89,7 +89,7 @@ fn encode_and_verify_candidates(
     let Some(stripe) = stripes.first_mut() else {
         return Ok(());
     };
-    let expected = stripe.each_ref().map(|shard| shard.to_vec());
+    let expected_shards = stripe.each_ref().map(|shard| shard.to_vec());
     for candidate in candidates
         .iter_mut()
         .filter(|candidate| candidate.has_output())
@@ -105,13 +105,13 @@ fn encode_and_verify_candidates(
             candidate.run(operation, stripe);
             if stripe
                 .iter()
-                .zip(&expected)
+                .zip(&expected_shards)
                 .any(|(actual, expected)| **actual != expected[..])
             {
                 return Err(BenchError::OtherBytes {
                     kernel: candidate.name().to_owned(),
                     operation: operation.name(),
-                    shard_bytes: expected[0].len(),
+                    shard_bytes: expected_shards[0].len(),
                 });
             }
         }
@@ -124,7 +124,7 @@ fn run_rounds(
     candidates: &mut [Box<dyn Candidate>],
     stripes: &mut [Shards<'_>],
     options: &Options,
-) -> Samples {
+) -> ThroughputSamples {
     let mut schedule = Vec::new();
     let mut all_series = Vec::new();
     for operation in Operation::ALL {
@@ -156,7 +156,7 @@ fn run_rounds(
             all_series[schedule_index].rates.push(rate);
         }
     }
-    Samples {
+    ThroughputSamples {
         entries: merge_bandwidth_series(all_series),
     }
 }

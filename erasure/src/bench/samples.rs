@@ -11,11 +11,11 @@ pub(super) struct Entry {
 }
 
 /// The throughput of all candidates for one shard size and cache state.
-pub(super) struct Samples {
+pub(super) struct ThroughputSamples {
     pub(super) entries: Vec<Entry>,
 }
 
-impl Samples {
+impl ThroughputSamples {
     /// Divides `subject`'s rate by `baseline`'s rate in each round, and returns the median of those
     /// ratios. Each argument is a candidate name and an operation. Returns `None` unless both were
     /// measured.

@@ -5,7 +5,7 @@ use std::io;
 
 use tenfour_types::limits::{DATA_SHARDS, RECORD_ALIGN_BYTES, TOTAL_SHARDS};
 
-use crate::kernel::baselines::Pages;
+use crate::kernel::baselines::HugePageBuffer;
 
 /// Size of the benchmark's memory. It is larger than any last-level cache that a single core can
 /// use.
@@ -20,11 +20,11 @@ const STAGGER_BYTES: usize = 256;
 pub(super) type Shards<'a> = [&'a mut [u8]; TOTAL_SHARDS];
 
 /// The benchmark's memory, reused for each shard size.
-pub(super) struct Region(Pages);
+pub(super) struct Region(HugePageBuffer);
 
 impl Region {
     pub(super) fn new() -> io::Result<Self> {
-        Pages::new(REGION_BYTES).map(Self)
+        HugePageBuffer::new(REGION_BYTES).map(Self)
     }
 
     /// Lays out as many stripes as fit (at least one), and fills their data shards with different

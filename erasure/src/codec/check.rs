@@ -33,22 +33,22 @@ pub(super) fn validate_reconstruct(
     present_lengths: &[Option<usize>; TOTAL_SHARDS],
     requested_shards: impl Iterator<Item = (usize, usize)>,
 ) -> Result<usize, CodecError> {
-    let present_shards = || {
+    let present_indices_and_lengths = || {
         present_lengths
             .iter()
             .enumerate()
             .filter_map(|(index, length)| Some((index, (*length)?)))
     };
-    let (_, first_shard_bytes) = present_shards()
+    let (_, first_shard_bytes) = present_indices_and_lengths()
         .next()
         .ok_or(CodecError::TooFewShards { present: 0 })?;
     let shard_bytes = check_aligned_length(first_shard_bytes)?;
-    for (index, found_bytes) in present_shards() {
+    for (index, found_bytes) in present_indices_and_lengths() {
         check_equal_length(index, shard_bytes, found_bytes)?;
     }
     let mut is_requested = [false; TOTAL_SHARDS];
     for (index, found_bytes) in requested_shards {
-        let (Some(was_requested), Some(present_length)) =
+        let (Some(is_already_requested), Some(present_length)) =
             (is_requested.get_mut(index), present_lengths.get(index))
         else {
             return Err(CodecError::NoSuchShard { index });
@@ -56,12 +56,12 @@ pub(super) fn validate_reconstruct(
         if present_length.is_some() {
             return Err(CodecError::NotMissing { index });
         }
-        if std::mem::replace(was_requested, true) {
+        if std::mem::replace(is_already_requested, true) {
             return Err(CodecError::AskedTwice { index });
         }
         check_equal_length(index, shard_bytes, found_bytes)?;
     }
-    let present_count = present_shards().count();
+    let present_count = present_indices_and_lengths().count();
     if present_count < DATA_SHARDS {
         return Err(CodecError::TooFewShards {
             present: present_count,
@@ -73,9 +73,11 @@ pub(super) fn validate_reconstruct(
 /// Like `validate_reconstruct`, but also checks that each shard's block CRCs fit in a `BlockSums`.
 pub(super) fn validate_reconstruct_verified(
     present_shards: &[Option<SourceShard<'_>>; TOTAL_SHARDS],
-    outputs: &[RebuiltShard<'_>],
+    shards_to_rebuild: &[RebuiltShard<'_>],
 ) -> Result<usize, CodecError> {
-    let requested_shards = outputs.iter().map(|shard| (shard.index, shard.bytes.len()));
+    let requested_shards = shards_to_rebuild
+        .iter()
+        .map(|shard| (shard.index, shard.bytes.len()));
     let shard_bytes = validate_reconstruct(
         &present_shards.map(|source| source.map(|source| source.bytes.len())),
         requested_shards,

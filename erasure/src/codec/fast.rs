@@ -111,11 +111,15 @@ impl Codec for KernelCodec {
             let sources = partner_plan
                 .sources
                 .map(|index| present_shards[index].unwrap_or_default());
-            let mut buffers = partner_plan
-                .output_indexes
+            let mut reordered_buffers = partner_plan
+                .output_positions
                 .map(|output_index| std::mem::take(&mut outputs.buffers[output_index]));
-            self.kernel
-                .correct(&sources, &partner_plan, &mut buffers, non_temporal);
+            self.kernel.correct(
+                &sources,
+                &partner_plan,
+                &mut reordered_buffers,
+                non_temporal,
+            );
         } else {
             let (data, stored_parity) =
                 plan.syndrome_inputs(present_shards, outputs.shard_indices());
@@ -139,12 +143,12 @@ impl Codec for KernelCodec {
         let shard_bytes = check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
         let (mut outputs, mut output_sums) =
             (OutputShards::default(), [const { None }; PARITY_SHARDS]);
-        for (output_sums_slot, RebuiltShard { index, bytes, sums }) in
+        for (output_sums_entry, RebuiltShard { index, bytes, sums }) in
             output_sums.iter_mut().zip(shards_to_rebuild)
         {
             outputs.add(*index, bytes);
             sums.clear();
-            *output_sums_slot = Some(sums);
+            *output_sums_entry = Some(sums);
         }
         if outputs.count == 0 {
             return Ok(());

@@ -86,13 +86,13 @@ pub trait Codec: Send + Sync + Debug {
             verify_blocks(bytes, 0, sums)
                 .map_err(|BadBlock { block }| CodecError::BadShard { index, block })?;
         }
-        let mut buffers: Vec<(usize, &mut [u8])> = rebuild
+        let mut rebuild_buffers: Vec<(usize, &mut [u8])> = rebuild
             .iter_mut()
             .map(|shard| (shard.index, &mut *shard.bytes))
             .collect();
         self.reconstruct(
             &present.map(|source| source.map(|source| source.bytes)),
-            &mut buffers,
+            &mut rebuild_buffers,
         )?;
         rebuild
             .iter_mut()
@@ -168,7 +168,9 @@ pub enum CodecError {
         shard_bytes: usize,
     },
     /// The shards differ in length.
-    #[error("shard {index} has {found_bytes} bytes, but the other shards of the stripe have {expected_bytes}")]
+    #[error(
+        "shard {index} has {found_bytes} bytes, but the other shards of the stripe have {expected_bytes}"
+    )]
     UnequalShards {
         /// Index of the shard that differs.
         index: usize,

@@ -52,9 +52,10 @@ impl Vector for V {
     unsafe fn multiply(self, [low_nibble_table, high_nibble_table]: [uint8x16_t; 2]) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
-            let low_nibble_table = vqtbl1q_u8(low_nibble_table, vandq_u8(self.0, vdupq_n_u8(15)));
-            let high_nibble_table = vqtbl1q_u8(high_nibble_table, vshrq_n_u8::<4>(self.0));
-            Self(veorq_u8(low_nibble_table, high_nibble_table))
+            let low_nibble_products =
+                vqtbl1q_u8(low_nibble_table, vandq_u8(self.0, vdupq_n_u8(15)));
+            let high_nibble_products = vqtbl1q_u8(high_nibble_table, vshrq_n_u8::<4>(self.0));
+            Self(veorq_u8(low_nibble_products, high_nibble_products))
         }
     }
 

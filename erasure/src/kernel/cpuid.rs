@@ -38,15 +38,15 @@ fn unified_l2_bytes(leaf: u32, subleaf: u32) -> Option<usize> {
     if leaf > max_leaf {
         return None;
     }
-    let registers = __cpuid_count(leaf, subleaf);
-    let (cache_type, cache_level) = (registers.eax & 31, registers.eax >> 5 & 7);
+    let cache_descriptor = __cpuid_count(leaf, subleaf);
+    let (cache_type, cache_level) = (cache_descriptor.eax & 31, cache_descriptor.eax >> 5 & 7);
     if (cache_type, cache_level) != (3, 2) {
         return None;
     }
-    let way_count = (registers.ebx >> 22) + 1;
-    let partition_count = (registers.ebx >> 12 & 0x3ff) + 1;
-    let line_bytes = (registers.ebx & 0xfff) + 1;
-    let set_count = registers.ecx.checked_add(1)?;
+    let way_count = (cache_descriptor.ebx >> 22) + 1;
+    let partition_count = (cache_descriptor.ebx >> 12 & 0x3ff) + 1;
+    let line_bytes = (cache_descriptor.ebx & 0xfff) + 1;
+    let set_count = cache_descriptor.ecx.checked_add(1)?;
     let cache_bytes = [way_count, partition_count, line_bytes, set_count]
         .iter()
         .try_fold(1_u64, |product, factor| {
@@ -61,8 +61,11 @@ mod tests {
 
     #[test]
     fn detected_l2_size_is_plausible() {
-        if let Some(bytes) = detect_l2_bytes() {
-            assert!((64 << 10..=64 << 20).contains(&bytes), "implausible L2 cache size: {bytes} bytes");
+        if let Some(l2_bytes) = detect_l2_bytes() {
+            assert!(
+                (64 << 10..=64 << 20).contains(&l2_bytes),
+                "implausible L2 cache size: {l2_bytes} bytes"
+            );
         }
     }
 }

@@ -112,10 +112,10 @@ unsafe fn extrapolate_pairs<V: Vector>(
     unsafe {
         let x01 = x0.add(x1);
         let x04 = x0.add(x4);
-        let total = x01.add(x2.add(x3));
+        let x0123 = x01.add(x2.add(x3));
         [
-            x04.add(x1).add(total.multiply(constants.by_22)),
-            x04.add(x2).add(total.multiply(constants.by_104)),
+            x04.add(x1).add(x0123.multiply(constants.by_22)),
+            x04.add(x2).add(x0123.multiply(constants.by_104)),
         ]
     }
 }
@@ -139,9 +139,9 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     // SAFETY: guaranteed by the caller.
     unsafe {
         if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {
-            encode_with_prefetch::<V, S, STREAM, true>(data, parity, range)
+            encode_range::<V, S, STREAM, true>(data, parity, range)
         } else {
-            encode_with_prefetch::<V, S, STREAM, false>(data, parity, range)
+            encode_range::<V, S, STREAM, false>(data, parity, range)
         }
     }
 }
@@ -149,12 +149,7 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
 /// # Safety
 /// The requirements of [`encode`] apply.
 #[inline(always)]
-unsafe fn encode_with_prefetch<
-    V: Vector,
-    S: Checksum<V>,
-    const STREAM: bool,
-    const FAR_PREFETCH: bool,
->(
+unsafe fn encode_range<V: Vector, S: Checksum<V>, const STREAM: bool, const FAR_PREFETCH: bool>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
@@ -167,20 +162,20 @@ unsafe fn encode_with_prefetch<
         let mut checksum_states = [checksummer.start(); TOTAL_SHARDS];
         let mut offset = range.start;
         while offset < range.end {
-            let data_values = load_all::<V>(data, offset);
-            let parity_values = compute_parity(&constants, &data_values);
-            store_all::<V, PARITY_SHARDS, STREAM>(&parity_values, parity, offset);
+            let data_vectors = load_all::<V>(data, offset);
+            let parity_vectors = compute_parity(&constants, &data_vectors);
+            store_all::<V, PARITY_SHARDS, STREAM>(&parity_vectors, parity, offset);
             if FAR_PREFETCH {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             } else if S::NEEDS_PREFETCH {
                 prefetch_near_ahead(data, offset);
             }
-            update_checksums(checksummer, &mut checksum_states, 0, &data_values);
+            update_checksums(checksummer, &mut checksum_states, 0, &data_vectors);
             update_checksums(
                 checksummer,
                 &mut checksum_states,
                 DATA_SHARDS,
-                &parity_values,
+                &parity_vectors,
             );
             offset += V::BYTES;
         }
@@ -210,28 +205,34 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = range.start;
         while offset < range.end {
-            let first_value = V::load(sources[0].add(offset));
-            checksum_states[0] = checksummer.fold(checksum_states[0], first_value);
-            let mut products = [first_value; ROWS];
+            let first_source_vector = V::load(sources[0].add(offset));
+            checksum_states[0] = checksummer.fold(checksum_states[0], first_source_vector);
+            let mut output_vectors = [first_source_vector; ROWS];
             let mut row = 0;
             while row < ROWS {
-                products[row] = first_value.multiply(factors[row][0]);
+                output_vectors[row] = first_source_vector.multiply(factors[row][0]);
                 row += 1;
             }
             let mut source_index = 1;
             while source_index < DATA_SHARDS {
-                let value = V::load(sources[source_index].add(offset));
+                let source_vector = V::load(sources[source_index].add(offset));
                 checksum_states[source_index] =
-                    checksummer.fold(checksum_states[source_index], value);
+                    checksummer.fold(checksum_states[source_index], source_vector);
                 let mut row = 0;
                 while row < ROWS {
-                    products[row] = products[row].add(value.multiply(factors[row][source_index]));
+                    output_vectors[row] =
+                        output_vectors[row].add(source_vector.multiply(factors[row][source_index]));
                     row += 1;
                 }
                 source_index += 1;
             }
-            update_checksums(checksummer, &mut checksum_states, DATA_SHARDS, &products);
-            store_all::<V, ROWS, STREAM>(&products, outputs, offset);
+            update_checksums(
+                checksummer,
+                &mut checksum_states,
+                DATA_SHARDS,
+                &output_vectors,
+            );
+            store_all::<V, ROWS, STREAM>(&output_vectors, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
@@ -273,13 +274,13 @@ pub(super) unsafe fn syndrome<
         let mut offset = 0;
         while offset < shard_bytes {
             let mut syndromes = compute_parity(&constants, &load_all::<V>(data, offset));
-            let mut output_values = [syndromes[0]; ROWS];
+            let mut output_vectors = [syndromes[0]; ROWS];
             let mut column = 0;
             while column < COLUMNS {
-                let stored_value = V::load(stored_parity[column].add(offset));
-                syndromes[column] = syndromes[column].add(stored_value);
+                let stored_parity_vector = V::load(stored_parity[column].add(offset));
+                syndromes[column] = syndromes[column].add(stored_parity_vector);
                 if column < ROWS {
-                    output_values[column] = stored_value;
+                    output_vectors[column] = stored_parity_vector;
                 }
                 column += 1;
             }
@@ -287,13 +288,13 @@ pub(super) unsafe fn syndrome<
             while row < ROWS {
                 let mut column = 0;
                 while column < COLUMNS {
-                    output_values[row] =
-                        output_values[row].add(syndromes[column].multiply(factors[row][column]));
+                    output_vectors[row] =
+                        output_vectors[row].add(syndromes[column].multiply(factors[row][column]));
                     column += 1;
                 }
                 row += 1;
             }
-            store_all::<V, ROWS, STREAM>(&output_values, outputs, offset);
+            store_all::<V, ROWS, STREAM>(&output_vectors, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             }
@@ -348,25 +349,25 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
                     c.add(x).add(y).add(z),
                 ]
             };
-            let terms = [
+            let correction_terms = [
                 a.add(a_first),
                 b.add(b_first),
                 c.add(c_first),
                 sum_a.add(sum_c.multiply(third_basis_factors[0])),
                 sum_b.add(sum_c.multiply(third_basis_factors[1])),
             ];
-            let mut output_values = [w, x, y, z];
+            let mut output_vectors = [w, x, y, z];
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let mut term_index = 0;
                 while term_index < CORRECTION_TERM_COUNT {
-                    output_values[row] = output_values[row]
-                        .add(terms[term_index].multiply(factors[row][term_index]));
+                    output_vectors[row] = output_vectors[row]
+                        .add(correction_terms[term_index].multiply(factors[row][term_index]));
                     term_index += 1;
                 }
                 row += 1;
             }
-            store_all::<V, PARITY_SHARDS, STREAM>(&output_values, outputs, offset);
+            store_all::<V, PARITY_SHARDS, STREAM>(&output_vectors, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
@@ -400,12 +401,12 @@ pub(super) unsafe fn update<V: Vector>(
         ]);
         let mut offset = 0;
         while offset < shard_bytes {
-            let delta = V::load(old_data.add(offset)).add(V::load(new_data.add(offset)));
+            let data_delta = V::load(old_data.add(offset)).add(V::load(new_data.add(offset)));
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let parity_pointer = parity[row].add(offset);
                 V::load(parity_pointer)
-                    .add(delta.multiply(factors[row][0]))
+                    .add(data_delta.multiply(factors[row][0]))
                     .store(parity_pointer);
                 row += 1;
             }
@@ -443,15 +444,15 @@ unsafe fn prepare_factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 #[inline(always)]
 unsafe fn update_checksums<V: Vector, S: Checksum<V>, const COUNT: usize>(
     checksummer: S,
-    states: &mut [S::State; TOTAL_SHARDS],
+    checksum_states: &mut [S::State; TOTAL_SHARDS],
     first_shard_index: usize,
-    values: &[V; COUNT],
+    vectors: &[V; COUNT],
 ) {
     let mut index = 0;
     while index < COUNT {
         // SAFETY: guaranteed by the caller.
-        states[first_shard_index + index] =
-            unsafe { checksummer.fold(states[first_shard_index + index], values[index]) };
+        checksum_states[first_shard_index + index] =
+            unsafe { checksummer.fold(checksum_states[first_shard_index + index], vectors[index]) };
         index += 1;
     }
 }
@@ -461,13 +462,13 @@ unsafe fn update_checksums<V: Vector, S: Checksum<V>, const COUNT: usize>(
 #[inline(always)]
 unsafe fn finish_checksums<V: Vector, S: Checksum<V>>(
     checksummer: S,
-    states: &[S::State; TOTAL_SHARDS],
+    checksum_states: &[S::State; TOTAL_SHARDS],
 ) -> [u64; TOTAL_SHARDS] {
     let mut checksums = [0; TOTAL_SHARDS];
     let mut shard_index = 0;
     while shard_index < TOTAL_SHARDS {
         // SAFETY: guaranteed by the caller.
-        checksums[shard_index] = unsafe { checksummer.finish(states[shard_index]) };
+        checksums[shard_index] = unsafe { checksummer.finish(checksum_states[shard_index]) };
         shard_index += 1;
     }
     checksums

@@ -118,7 +118,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         &self,
         old_data: &[u8],
         new_data: &[u8],
-        column: [u8; PARITY_SHARDS],
+        parity_coefficients: [u8; PARITY_SHARDS],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     );
 
@@ -185,13 +185,13 @@ fn product_then_checksum<K: Kernel + ?Sized>(
 /// Returns the checksums of the inputs, followed by those of the outputs. Unused entries are zero.
 fn checksum_slices(inputs: &[&[u8]; DATA_SHARDS], outputs: &[&mut [u8]]) -> [u64; TOTAL_SHARDS] {
     let mut checksums = [0; TOTAL_SHARDS];
-    let slices = inputs
+    let inputs_then_outputs = inputs
         .iter()
         .copied()
         .chain(outputs.iter().map(|output| &**output));
     checksums
         .iter_mut()
-        .zip(slices)
+        .zip(inputs_then_outputs)
         .for_each(|(checksum, slice)| *checksum = crc64(slice));
     checksums
 }

@@ -112,17 +112,17 @@ pub(super) unsafe fn load_all<V: Vector>(
 ) -> [V; DATA_SHARDS] {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let mut values = [V::load(inputs[0].add(offset)); DATA_SHARDS];
+        let mut vectors = [V::load(inputs[0].add(offset)); DATA_SHARDS];
         let mut input_index = 1;
         while input_index < DATA_SHARDS {
-            values[input_index] = V::load(inputs[input_index].add(offset));
+            vectors[input_index] = V::load(inputs[input_index].add(offset));
             input_index += 1;
         }
-        values
+        vectors
     }
 }
 
-/// Stores each of `values` at `offset` of the corresponding output. `STREAM` selects non-temporal
+/// Stores each of `vectors` at `offset` of the corresponding output. `STREAM` selects non-temporal
 /// stores.
 ///
 /// # Safety
@@ -130,7 +130,7 @@ pub(super) unsafe fn load_all<V: Vector>(
 /// writable bytes at `offset`. With `STREAM`, those addresses must be aligned to `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>(
-    values: &[V; ROWS],
+    vectors: &[V; ROWS],
     outputs: &[*mut u8; PARITY_SHARDS],
     offset: usize,
 ) {
@@ -139,9 +139,9 @@ pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>
         // SAFETY: guaranteed by the caller.
         unsafe {
             if STREAM {
-                values[output_index].stream(outputs[output_index].add(offset));
+                vectors[output_index].stream(outputs[output_index].add(offset));
             } else {
-                values[output_index].store(outputs[output_index].add(offset));
+                vectors[output_index].store(outputs[output_index].add(offset));
             }
         }
         output_index += 1;

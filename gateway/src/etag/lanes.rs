@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
-const BLOCK_BYTES: usize = 64;
+const MD5_BLOCK_BYTES: usize = 64;
 /// One hashing thread is started per this many CPUs. With all its SIMD lanes in use, one thread
 /// keeps up with several CPUs that write stripes.
 const CPUS_PER_THREAD: usize = 4;
@@ -60,13 +60,13 @@ struct StreamTable<P> {
     /// caller come first.
     ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
-    active_count: usize,
+    active_stream_count: usize,
     next_stream_id: u64,
     is_stopped: bool,
 }
 
 /// A stream's running checksums.
-struct Checksums {
+struct RunningChecksums {
     md5: Md5,
     /// The CRC-64/NVME, if requested.
     crc64: Option<u64>,
@@ -74,27 +74,27 @@ struct Checksums {
 
 struct StreamState<P> {
     /// `None` while a thread is hashing the stream.
-    checksums: Option<Checksums>,
+    checksums: Option<RunningChecksums>,
     /// Queued runs, by number.
-    runs: BTreeMap<usize, Run<P>>,
+    runs: BTreeMap<usize, ChunkRun<P>>,
     /// Number of runs hashed so far, which is also the number of the next run to hash.
     hashed_run_count: usize,
     /// Runs numbered below this value have a caller waiting for them.
     awaited_run_count: usize,
 }
 
-struct Run<P> {
+struct ChunkRun<P> {
     chunks: VecDeque<P>,
     /// Bytes of the first chunk that are already hashed.
-    offset: usize,
+    first_chunk_offset: usize,
     completion_sender: oneshot::Sender<()>,
 }
 
 /// A stream that a thread has taken for hashing.
 struct ActiveStream<P> {
     stream_id: u64,
-    checksums: Checksums,
-    run: Run<P>,
+    checksums: RunningChecksums,
+    run: ChunkRun<P>,
 }
 
 impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
@@ -115,7 +115,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         let table = StreamTable {
             streams: HashMap::new(),
             ready_streams: BTreeSet::new(),
-            active_count: 0,
+            active_stream_count: 0,
             next_stream_id: 0,
             is_stopped: false,
         };
@@ -140,11 +140,11 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
 
     /// Opens an empty stream. If `with_crc64` is set, the stream's CRC-64/NVME is computed too.
     /// That costs almost nothing when the stream is the only one in its batch.
-    pub(crate) fn open(&self, with_crc64: bool) -> Stream<P> {
+    pub(crate) fn open_stream(&self, with_crc64: bool) -> Md5Stream<P> {
         let mut table = self.pool_state.table.lock();
         let id = table.next_stream_id;
         table.next_stream_id += 1;
-        let checksums = Checksums {
+        let checksums = RunningChecksums {
             md5: Md5::new(),
             crc64: with_crc64.then_some(0),
         };
@@ -155,7 +155,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
             awaited_run_count: 0,
         };
         table.streams.insert(id, state);
-        Stream {
+        Md5Stream {
             pool_state: self.pool_state.clone(),
             id,
         }
@@ -174,12 +174,12 @@ impl<P> Drop for Md5Threads<P> {
 }
 
 /// The MD5 computation of one object. Dropping it discards the runs that are still queued.
-pub(crate) struct Stream<P> {
+pub(crate) struct Md5Stream<P> {
     pool_state: Arc<PoolState<P>>,
     id: u64,
 }
 
-impl<P> Stream<P> {
+impl<P> Md5Stream<P> {
     pub(crate) fn submitter(&self) -> RunSubmitter<P> {
         RunSubmitter {
             pool_state: self.pool_state.clone(),
@@ -190,16 +190,16 @@ impl<P> Stream<P> {
     /// Returns the MD5 of the stream's data, and its CRC-64/NVME if requested. Returns `None` if a
     /// run has not been hashed yet.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
-        let state = self.pool_state.table.lock().remove(self.id)?;
-        let Checksums { md5, crc64 } = state.checksums.filter(|_| state.runs.is_empty())?;
+        let state = self.pool_state.table.lock().remove_stream(self.id)?;
+        let RunningChecksums { md5, crc64 } = state.checksums.filter(|_| state.runs.is_empty())?;
         Some((md5.finish(), crc64))
     }
 }
 
-impl<P> Drop for Stream<P> {
+impl<P> Drop for Md5Stream<P> {
     fn drop(&mut self) {
         let mut table = self.pool_state.table.lock();
-        let removed_state = table.remove(self.id);
+        let removed_state = table.remove_stream(self.id);
         // Other streams may have been waiting for this one to queue a run, so a batch may now be
         // due.
         self.pool_state.wake_thread_if_needed(&table);
@@ -241,9 +241,9 @@ impl<P> RunSubmitter<P> {
         if let Some(state) = table.streams.get_mut(&self.stream_id) {
             state.runs.insert(
                 run_number,
-                Run {
+                ChunkRun {
                     chunks: chunks.into_iter().collect(),
-                    offset: 0,
+                    first_chunk_offset: 0,
                     completion_sender,
                 },
             );
@@ -299,14 +299,14 @@ impl<P> StreamTable<P> {
         }
     }
 
-    fn mark_awaited(&mut self, stream_id: u64, run_count: usize) {
+    fn mark_awaited(&mut self, stream_id: u64, awaited_run_count: usize) {
         if let Some(state) = self.streams.get_mut(&stream_id) {
-            state.awaited_run_count = state.awaited_run_count.max(run_count);
+            state.awaited_run_count = state.awaited_run_count.max(awaited_run_count);
             self.update_ready_entry(stream_id);
         }
     }
 
-    fn remove(&mut self, stream_id: u64) -> Option<StreamState<P>> {
+    fn remove_stream(&mut self, stream_id: u64) -> Option<StreamState<P>> {
         self.ready_streams.remove(&(true, stream_id));
         self.ready_streams.remove(&(false, stream_id));
         self.streams.remove(&stream_id)
@@ -318,11 +318,11 @@ impl<P> StreamTable<P> {
         };
         !not_awaited
             || self.ready_streams.len() >= lane_count
-            || self.ready_streams.len() + self.active_count == self.streams.len()
+            || self.ready_streams.len() + self.active_stream_count == self.streams.len()
     }
 
     /// Takes up to `lane_count` ready streams, awaited ones first.
-    fn take_ready(&mut self, lane_count: usize) -> Vec<ActiveStream<P>> {
+    fn take_ready_streams(&mut self, lane_count: usize) -> Vec<ActiveStream<P>> {
         let mut active_streams = Vec::with_capacity(lane_count);
         while active_streams.len() < lane_count
             && let Some((_, stream_id)) = self.ready_streams.pop_first()
@@ -340,15 +340,18 @@ impl<P> StreamTable<P> {
                 });
             }
         }
-        self.active_count += active_streams.len();
+        self.active_stream_count += active_streams.len();
         active_streams
     }
 
     /// Puts streams back into the table after hashing. Returns the completion senders of the runs
     /// that finished.
-    fn put_back(&mut self, active_streams: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
+    fn put_back_streams(
+        &mut self,
+        active_streams: Vec<ActiveStream<P>>,
+    ) -> Vec<oneshot::Sender<()>> {
         let mut completion_senders = Vec::new();
-        self.active_count -= active_streams.len();
+        self.active_stream_count -= active_streams.len();
         for ActiveStream {
             stream_id,
             checksums,
@@ -388,11 +391,11 @@ impl<P: AsRef<[u8]>> PoolState<P> {
                 self.work_available.wait(&mut table);
                 continue;
             }
-            let mut active_streams = table.take_ready(self.md5_kernel.lanes());
+            let mut active_streams = table.take_ready_streams(self.md5_kernel.lanes());
             // Wake another thread if the remaining streams form a second batch.
             self.wake_thread_if_needed(&table);
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
-            let completion_senders = table.put_back(active_streams);
+            let completion_senders = table.put_back_streams(active_streams);
             if !completion_senders.is_empty() {
                 // Unlock the table before notifying, because the woken tasks lock it immediately.
                 MutexGuard::unlocked(&mut table, || {
@@ -414,10 +417,12 @@ impl<P: AsRef<[u8]>> PoolState<P> {
                 .iter()
                 .all(|stream| !stream.run.chunks.is_empty())
         {
-            let (step_bytes, hashed_bytes) =
+            let (step_bytes, step_total_bytes) =
                 self.hash_step(active_streams, SLICE_BYTES - bytes_per_stream);
-            (total_bytes, bytes_per_stream) =
-                (total_bytes + hashed_bytes, bytes_per_stream + step_bytes);
+            (total_bytes, bytes_per_stream) = (
+                total_bytes + step_total_bytes,
+                bytes_per_stream + step_bytes,
+            );
         }
         let elapsed_ns = started_at.elapsed().as_nanos() as u64;
         self.counters.hash.record_execution(elapsed_ns, elapsed_ns);
@@ -439,18 +444,18 @@ impl<P: AsRef<[u8]>> PoolState<P> {
     ) -> (usize, usize) {
         let block_counts = active_streams
             .iter()
-            .map(|stream| stream.run.first_chunk_remainder().len() / BLOCK_BYTES)
+            .map(|stream| stream.run.first_chunk_remainder().len() / MD5_BLOCK_BYTES)
             .filter(|block_count| *block_count > 0);
         let step_bytes = block_counts
             .min()
             .unwrap_or(0)
-            .min(max_bytes.div_ceil(BLOCK_BYTES))
+            .min(max_bytes.div_ceil(MD5_BLOCK_BYTES))
             .max(1)
-            * BLOCK_BYTES;
+            * MD5_BLOCK_BYTES;
         if let [
             ActiveStream {
                 checksums:
-                    Checksums {
+                    RunningChecksums {
                         md5,
                         crc64: Some(crc64),
                     },
@@ -481,12 +486,12 @@ impl<P: AsRef<[u8]>> PoolState<P> {
     }
 }
 
-impl<P: AsRef<[u8]>> Run<P> {
+impl<P: AsRef<[u8]>> ChunkRun<P> {
     /// Returns the unhashed part of the first chunk.
     fn first_chunk_remainder(&self) -> &[u8] {
         self.chunks
             .front()
-            .and_then(|chunk| chunk.as_ref().get(self.offset..))
+            .and_then(|chunk| chunk.as_ref().get(self.first_chunk_offset..))
             .unwrap_or_default()
     }
 
@@ -500,11 +505,11 @@ impl<P: AsRef<[u8]>> Run<P> {
     fn advance(&mut self, max_bytes: usize) -> usize {
         let remaining_bytes = self.first_chunk_remainder().len();
         if max_bytes < remaining_bytes {
-            self.offset += max_bytes;
+            self.first_chunk_offset += max_bytes;
             return max_bytes;
         }
         self.chunks.pop_front();
-        self.offset = 0;
+        self.first_chunk_offset = 0;
         remaining_bytes
     }
 }
@@ -557,19 +562,22 @@ mod tests {
     #[tokio::test]
     async fn single_stream_is_hashed_immediately() {
         let threads = start_threads(4, 1);
-        let stream = threads.open(true);
-        let object = test_data(300_007, 1);
-        let pending_hash = stream.submitter().submit(0, [object.clone()]);
-        wait_until_hashed(&threads, object.len()).await;
+        let stream = threads.open_stream(true);
+        let object_data = test_data(300_007, 1);
+        let pending_hash = stream.submitter().submit(0, [object_data.clone()]);
+        wait_until_hashed(&threads, object_data.len()).await;
         assert!(pending_hash.wait().await);
-        assert_eq!(stream.finish(), Some(expected_checksums(&object)));
-        assert_eq!(threads.open(true).finish(), Some(expected_checksums(b"")));
+        assert_eq!(stream.finish(), Some(expected_checksums(&object_data)));
+        assert_eq!(
+            threads.open_stream(true).finish(),
+            Some(expected_checksums(b""))
+        );
     }
 
     #[tokio::test]
     async fn runs_are_deferred_until_awaited_then_batched() {
         let threads = start_threads(4, 1);
-        let streams: Vec<_> = (0..4).map(|_| threads.open(true)).collect();
+        let streams: Vec<_> = (0..4).map(|_| threads.open_stream(true)).collect();
         let objects: Vec<_> = (0..3).map(|seed| test_data(1 << 20, seed)).collect();
         let pending_hashes: Vec<_> = streams
             .iter()
@@ -606,27 +614,27 @@ mod tests {
     #[tokio::test]
     async fn hashing_starts_when_lanes_fill_or_idle_streams_are_dropped() {
         let threads = start_threads(4, 1);
-        let mut streams: Vec<_> = (0..6).map(|_| threads.open(true)).collect();
-        let object = test_data(200_000, 3);
+        let mut streams: Vec<_> = (0..6).map(|_| threads.open_stream(true)).collect();
+        let object_data = test_data(200_000, 3);
         let _pending_hashes: Vec<_> = streams
             .iter()
             .take(4)
-            .map(|stream| stream.submitter().submit(0, [object.clone()]))
+            .map(|stream| stream.submitter().submit(0, [object_data.clone()]))
             .collect();
-        wait_until_hashed(&threads, 4 * object.len()).await;
-        let fifth_hash = streams[4].submitter().submit(0, [object.clone()]);
+        wait_until_hashed(&threads, 4 * object_data.len()).await;
+        let fifth_hash = streams[4].submitter().submit(0, [object_data.clone()]);
         tokio::time::sleep(Duration::from_millis(30)).await;
-        assert_eq!(hashed_bytes(&threads), 4 * object.len() as u64);
+        assert_eq!(hashed_bytes(&threads), 4 * object_data.len() as u64);
         drop(streams.pop());
         streams.drain(..4);
-        wait_until_hashed(&threads, 5 * object.len()).await;
+        wait_until_hashed(&threads, 5 * object_data.len()).await;
         assert!(fifth_hash.wait().await);
     }
 
     #[tokio::test]
     async fn dropped_stream_releases_buffers() {
         let threads = start_threads(4, 1);
-        let (other_stream, stream) = (threads.open(true), threads.open(true));
+        let (other_stream, stream) = (threads.open_stream(true), threads.open_stream(true));
         let pending_hash = stream.submitter().submit(0, [test_data(1000, 1)]);
         let submitter = stream.submitter();
         assert!(
@@ -654,15 +662,15 @@ mod tests {
                             let run_lengths: Vec<usize> = (0..seed % 5)
                                 .map(|run_number| seed * 977 * (run_number + 1) % 150_000)
                                 .collect();
-                            let object = test_data(run_lengths.iter().sum(), seed);
-                            let stream = threads.open(true);
+                            let object_data = test_data(run_lengths.iter().sum(), seed);
+                            let stream = threads.open_stream(true);
                             let mut offset = 0;
                             let mut runs: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
                             for (run_number, length) in run_lengths.iter().enumerate() {
-                                let run_data = &object[offset..offset + length];
+                                let run_data = &object_data[offset..offset + length];
                                 offset += length;
-                                let (first_chunk, second_chunk) =
-                                    run_data.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
+                                let (first_chunk, second_chunk) = run_data
+                                    .split_at(length / 3 / MD5_BLOCK_BYTES * MD5_BLOCK_BYTES);
                                 runs.push((
                                     run_number,
                                     vec![first_chunk.to_vec(), second_chunk.to_vec()],
@@ -681,7 +689,7 @@ mod tests {
                             }
                             assert_eq!(
                                 stream.finish(),
-                                Some(expected_checksums(&object)),
+                                Some(expected_checksums(&object_data)),
                                 "{seed}"
                             );
                         })

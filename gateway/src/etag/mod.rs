@@ -24,7 +24,7 @@ use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{Md5, block_sums, crc64, crc64_combine};
 use tenfour_ops::counters::GatewayCounters;
-use tenfour_ops::transfer::{ComputedDigests, Source};
+use tenfour_ops::transfer::{ComputedDigests, ObjectSource};
 use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;
@@ -48,7 +48,7 @@ pub enum EtagKind {
 /// Creates ETag hashers, and owns the gateway's MD5 threads.
 pub(crate) struct EtagFactory {
     kind: EtagKind,
-    md5_threads: lanes::Md5Threads<Chunk>,
+    md5_threads: lanes::Md5Threads<HashInputChunk>,
 }
 
 /// The digests to compute for one object.
@@ -66,7 +66,7 @@ pub(crate) struct EtagOptions {
 }
 
 impl EtagOptions {
-    pub(crate) fn for_source(source: &dyn Source) -> Self {
+    pub(crate) fn for_source(source: &dyn ObjectSource) -> Self {
         Self {
             needs_md5: source.wants_md5(),
             needs_crc64: source.wants_crc64(),
@@ -77,14 +77,14 @@ impl EtagOptions {
 }
 
 /// A buffer to be hashed.
-pub(crate) enum Chunk {
+pub(crate) enum HashInputChunk {
     /// Data in a stripe's send buffer.
     Stripe(Frozen),
     /// Plaintext of an encrypted object.
     Plaintext(PooledBuffer),
 }
 
-impl AsRef<[u8]> for Chunk {
+impl AsRef<[u8]> for HashInputChunk {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Stripe(bytes) => bytes.as_ref(),
@@ -99,13 +99,13 @@ pub(crate) struct EtagHasher {
     crc64: Option<u64>,
     fast_hasher: Option<Box<blake3::Hasher>>,
     /// `None` if no MD5 is needed.
-    md5_stream: Option<lanes::Stream<Chunk>>,
+    md5_stream: Option<lanes::Md5Stream<HashInputChunk>>,
     is_random: bool,
     plaintext_queue: PlaintextQueue,
 }
 
 /// Handle to one stripe's queued MD5 work.
-pub(crate) type PendingHash = lanes::PendingHash<Chunk>;
+pub(crate) type PendingHash = lanes::PendingHash<HashInputChunk>;
 
 /// The hashing thread has exited, which indicates a bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -125,22 +125,22 @@ impl EtagFactory {
         let EtagOptions {
             needs_md5,
             needs_crc64,
-            uses_random_etag: is_random,
+            uses_random_etag,
             is_encrypted,
         } = options;
-        let is_fast = self.kind == EtagKind::Fast && !is_random;
-        let fast_hasher = is_fast.then(|| Box::new(new_fast_hasher(object_bytes)));
-        let computes_md5 = needs_md5 || !(is_fast || is_random);
-        let md5_thread_computes_crc = is_encrypted && computes_md5 && !is_fast;
+        let uses_fast_etag = self.kind == EtagKind::Fast && !uses_random_etag;
+        let fast_hasher = uses_fast_etag.then(|| Box::new(new_fast_hasher(object_bytes)));
+        let computes_md5 = needs_md5 || !(uses_fast_etag || uses_random_etag);
+        let md5_thread_computes_crc = is_encrypted && computes_md5 && !uses_fast_etag;
         let md5_stream = computes_md5.then(|| {
             self.md5_threads
-                .open(needs_crc64 && md5_thread_computes_crc)
+                .open_stream(needs_crc64 && md5_thread_computes_crc)
         });
         EtagHasher {
             crc64: (needs_crc64 && !md5_thread_computes_crc).then_some(0),
             fast_hasher,
             md5_stream,
-            is_random,
+            is_random: uses_random_etag,
             plaintext_queue: PlaintextQueue::default(),
         }
     }
@@ -201,12 +201,12 @@ impl EtagHasher {
     /// encryption, like a TLS record. Waits while too many packages are queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
         if self.crc64.is_some() || self.fast_hasher.is_some() {
-            let crc = crc64(package.filled());
+            let package_crc = crc64(package.filled());
             self.crc64 = self.crc64.map(|previous_crc| {
-                crc64_combine(previous_crc, crc, package.filled().len() as u64)
+                crc64_combine(previous_crc, package_crc, package.filled().len() as u64)
             });
             if let Some(hasher) = &mut self.fast_hasher {
-                hasher.update(&crc.to_le_bytes());
+                hasher.update(&package_crc.to_le_bytes());
             }
         }
         match self.submitter() {
@@ -289,14 +289,16 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
 
 /// Submits one object's stripes to the MD5 threads.
 #[derive(Clone)]
-pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
+pub(crate) struct StripeSubmitter(lanes::RunSubmitter<HashInputChunk>);
 
 impl StripeSubmitter {
     /// Queues a stripe. `stripe_number` counts from 0. Each stripe must be submitted exactly once,
     /// but the order does not matter.
     pub(crate) fn submit(&self, stripe_number: usize, stripe: &AddressedStripe) -> PendingHash {
-        self.0
-            .submit(stripe_number, stripe.object_chunks().map(Chunk::Stripe))
+        self.0.submit(
+            stripe_number,
+            stripe.object_chunks().map(HashInputChunk::Stripe),
+        )
     }
 }
 
@@ -309,7 +311,7 @@ mod tests {
     use tenfour_types::limits::TOTAL_SHARDS;
     use tenfour_types::{DiskId, Epoch, LeaseId, MetaGroupId, StripeId};
 
-    const WITH_MD5: EtagOptions = EtagOptions {
+    const MD5_AND_CRC64_OPTIONS: EtagOptions = EtagOptions {
         needs_md5: true,
         needs_crc64: true,
         uses_random_etag: false,
@@ -323,7 +325,7 @@ mod tests {
         let bytes: Vec<u8> = (0..5_000_000)
             .map(|index| (index * 7 % 251) as u8)
             .collect();
-        let expected_digests = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
+        let expected_digests = etag_factory.digest_bytes(&bytes, MD5_AND_CRC64_OPTIONS, &counters);
         let (mut seen_etags, pool) = (Vec::new(), BufferPool::new(65_508));
         for (needs_md5, needs_crc64, uses_random_etag) in [
             (false, true, false),
@@ -367,7 +369,7 @@ mod tests {
             EtagOptions {
                 needs_md5: false,
                 uses_random_etag: true,
-                ..WITH_MD5
+                ..MD5_AND_CRC64_OPTIONS
             },
             &counters,
         );
@@ -400,7 +402,7 @@ mod tests {
                 let mut builder = StripeBuilder::new(buffers.collect(), geometry).unwrap();
                 builder.append(&bytes);
                 assert!(builder.is_full());
-                let mut hasher = etag_factory.new_hasher(length as u64, WITH_MD5);
+                let mut hasher = etag_factory.new_hasher(length as u64, MD5_AND_CRC64_OPTIONS);
                 let encoded_stripe = builder
                     .encode(stripe_id, &*tenfour_erasure::best_codec())
                     .unwrap();
@@ -409,7 +411,8 @@ mod tests {
                     .write_headers(&[DiskId(1); TOTAL_SHARDS], Epoch(1))
                     .unwrap();
                 assert!(submitter.submit(0, &stripe).wait().await);
-                let buffered_digests = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
+                let buffered_digests =
+                    etag_factory.digest_bytes(&bytes, MD5_AND_CRC64_OPTIONS, &counters);
                 assert_eq!(buffered_digests, hasher.finish().await.unwrap(), "{length}");
             }
         }

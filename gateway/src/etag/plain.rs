@@ -5,11 +5,11 @@
 //! threads at once. A run is pending from its submission until it is known to be hashed.
 //!
 //! Invariant: memory use is bounded, however slow the clients are. A request holds at most
-//! [`PENDING_RUNS_PER_STREAM`] pending runs plus the run being filled, or 1.5 MiB in all. If fewer
+//! [`PENDING_RUNS_PER_REQUEST`] pending runs plus the run being filled, or 1.5 MiB in all. If fewer
 //! than eight requests are active, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`]
 //! runs (8 MiB).
 
-use super::{Chunk, HashError, PendingHash, StripeSubmitter};
+use super::{HashError, HashInputChunk, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
 use std::collections::VecDeque;
 
@@ -20,15 +20,15 @@ const PACKAGES_PER_RUN: usize = 8;
 /// A request that exceeds its limit waits until the pending runs drop to half the limit. The
 /// remaining runs keep the MD5 threads busy while more data is received. Waiting for several runs
 /// at once is cheaper, because each wait costs two context switches and stalls the client.
-const PENDING_RUNS_PER_STREAM: usize = 2;
+const PENDING_RUNS_PER_REQUEST: usize = 2;
 /// Budget of pending runs that is split equally among the active requests. A request's share
-/// exceeds `PENDING_RUNS_PER_STREAM` only while few requests are active.
+/// exceeds `PENDING_RUNS_PER_REQUEST` only while few requests are active.
 const PENDING_RUNS_TOTAL: usize = 16;
 
 /// One object's plaintext packages that await hashing.
 #[derive(Default)]
 pub(super) struct PlaintextQueue {
-    current_run: Vec<Chunk>,
+    current_run: Vec<HashInputChunk>,
     submitted_run_count: usize,
     pending_runs: VecDeque<PendingHash>,
 }
@@ -41,11 +41,11 @@ impl PlaintextQueue {
         submitter: &StripeSubmitter,
     ) -> Result<(), HashError> {
         self.current_run
-            .push(Chunk::Plaintext(package.mark_cross_thread()));
+            .push(HashInputChunk::Plaintext(package.mark_for_other_thread()));
         if self.current_run.len() == PACKAGES_PER_RUN {
             self.submit_run(submitter);
-            let max_pending_runs =
-                (PENDING_RUNS_TOTAL / submitter.0.open_stream_count()).max(PENDING_RUNS_PER_STREAM);
+            let max_pending_runs = (PENDING_RUNS_TOTAL / submitter.0.open_stream_count())
+                .max(PENDING_RUNS_PER_REQUEST);
             if self.pending_runs.len() > max_pending_runs {
                 self.wait_for_pending(max_pending_runs / 2).await?;
             }

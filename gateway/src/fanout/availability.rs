@@ -71,7 +71,7 @@ impl<'a> UnavailableDisks<'a> {
 
     /// Caps the required tolerance at `cap`. Without the cap, a node that recovers in the
     /// middle of a write could raise the requirement, and make that write fail.
-    pub(super) fn cap_tolerance(mut self, cap: Tolerance) -> Self {
+    pub(super) fn with_min_tolerance_cap(mut self, cap: Tolerance) -> Self {
         self.min_tolerance_cap = self.min_tolerance_cap.min_with(cap);
         self
     }
@@ -91,12 +91,12 @@ impl<'a> UnavailableDisks<'a> {
         if self.avoids_degraded_disks {
             self.health_view.is_ready(node, disk) && !self.is_out_of_service(disk)
         } else {
-            self.health_view.is_connected(node)
+            self.health_view.is_connected_or_dormant(node)
         }
     }
 
     /// Returns whether this gateway knows of any full disk.
-    pub(super) fn any_full(&self) -> bool {
+    pub(super) fn is_any_disk_full(&self) -> bool {
         self.reject_reasons
             .values()
             .any(|reason| *reason == RejectReason::Full)
@@ -132,7 +132,7 @@ impl<'a> UnavailableDisks<'a> {
 
     /// Returns how many of the stripe's shards may be placed on one disk.
     pub(super) fn max_shards_per_disk(&self) -> usize {
-        if self.any_full() {
+        if self.is_any_disk_full() {
             self.min_tolerance().max_shards_per_disk()
         } else {
             TOTAL_SHARDS
@@ -165,7 +165,7 @@ impl<'a> UnavailableDisks<'a> {
                 .into_values()
                 .collect::<Vec<_>>()
         };
-        !self.any_full()
+        !self.is_any_disk_full()
             || self
                 .min_tolerance()
                 .fits(&non_full_disk_counts(), self.map.shape())
@@ -178,13 +178,13 @@ impl<'a> UnavailableDisks<'a> {
         shard_disks: &[Option<DiskId>; TOTAL_SHARDS],
         shape: Shape,
     ) -> bool {
-        if !self.any_full() {
+        if !self.is_any_disk_full() {
             return true;
         }
         let node_and_disk_of = |index: ShardIndex| {
-            let (disk, position) = (shard_disks[index.get()], index.get() as u32);
+            let (disk, shard_number) = (shard_disks[index.get()], index.get() as u32);
             let known_location = disk.and_then(|disk| Some((self.map.node_of(disk)?, disk)));
-            known_location.unwrap_or((NodeId(u32::MAX - position), DiskId(0)))
+            known_location.unwrap_or((NodeId(u32::MAX - shard_number), DiskId(0)))
         };
         let shard_locations: Vec<_> = shape.shards().map(node_and_disk_of).collect();
         Tolerance::for_shards(&shard_locations, shape)
@@ -214,8 +214,8 @@ impl<'a> UnavailableDisks<'a> {
             disk_list += &format!(" and {} more", full_disks.len() - FULL_DISKS_LISTED_MAX);
         }
         let Tolerance {
-            nodes: node_loss_count,
-            disks: disk_loss_count,
+            node_losses: node_loss_count,
+            disk_losses: disk_loss_count,
         } = self.min_tolerance();
         let format_count = |count, unit| {
             if count == 1 {
@@ -267,30 +267,30 @@ mod tests {
                 map.disks.insert(DiskId(3 * id + disk_number), disk);
             }
         }
-        let unavailable_with_nodes_up = |node_count: u32| UnavailableDisks {
+        let unavailable_disks_for = |connected_node_count: u32| UnavailableDisks {
             map: &map,
             reject_reasons: [(DiskId(0), RejectReason::Full)].into(),
-            health_view: HealthView::all_connected(node_count),
-            avoids_degraded_disks: node_count < 7,
+            health_view: HealthView::all_connected(connected_node_count),
+            avoids_degraded_disks: connected_node_count < 7,
             min_tolerance_cap: Tolerance::MAX,
         };
         // Place the shards on nodes 0 to 5, using two non-full disks per node.
         let shard_disks: Vec<_> = (0..14)
-            .map(|shard| Some(DiskId(3 * (shard % 6) + 1 + shard / 6 % 2)))
+            .map(|shard_index| Some(DiskId(3 * (shard_index % 6) + 1 + shard_index / 6 % 2)))
             .collect();
         let shard_disks = shard_disks.try_into().unwrap();
-        let at_write_start = unavailable_with_nodes_up(6);
+        let unavailable_at_write_start = unavailable_disks_for(6);
         assert!(
-            at_write_start.meets_min_tolerance(&shard_disks, Shape::FULL)
-                && at_write_start.has_enough_space()
+            unavailable_at_write_start.meets_min_tolerance(&shard_disks, Shape::FULL)
+                && unavailable_at_write_start.has_enough_space()
         );
         assert!(
-            !unavailable_with_nodes_up(7).meets_min_tolerance(&shard_disks, Shape::FULL),
+            !unavailable_disks_for(7).meets_min_tolerance(&shard_disks, Shape::FULL),
             "a new stripe must be spread over all seven nodes"
         );
         assert!(
-            unavailable_with_nodes_up(7)
-                .cap_tolerance(at_write_start.min_tolerance())
+            unavailable_disks_for(7)
+                .with_min_tolerance_cap(unavailable_at_write_start.min_tolerance())
                 .meets_min_tolerance(&shard_disks, Shape::FULL)
         );
     }

@@ -33,7 +33,7 @@ const RESERVE_RETRY_DELAY: Duration = Duration::from_millis(1);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The placement and staging slots needed to send all shards of a stripe together.
-pub(super) struct Reservation {
+pub(super) struct PlacementReservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
     /// The number of node and disk losses that the placement was required to survive. Only enforced
@@ -52,7 +52,7 @@ pub(super) async fn reserve_placement(
     stripe_id: StripeId,
     shape: Shape,
     deadline: Instant,
-) -> Result<Reservation, FanoutError> {
+) -> Result<PlacementReservation, FanoutError> {
     loop {
         let map = gateway_state.metadata.map();
         let (placement, min_tolerance) =
@@ -61,7 +61,7 @@ pub(super) async fn reserve_placement(
             .acquire_credits(gateway_state, &map, deadline)
             .await
         {
-            return Ok(Reservation {
+            return Ok(PlacementReservation {
                 map,
                 placement,
                 min_tolerance,
@@ -118,7 +118,7 @@ impl Placement {
                     avoids_degraded_disks,
                 );
                 let (disk_fill, max_shards_per_disk) = (
-                    gateway_state.nodes.disk_fill(),
+                    gateway_state.nodes.disk_fill_levels(),
                     unavailable_disks.max_shards_per_disk(),
                 );
                 let placement = Self::best_of_sampled_groups(
@@ -169,7 +169,7 @@ impl Placement {
             if attempt >= GROUPS_TRIED_FOR_HEALTH_MAX
                 && best_group
                     .as_ref()
-                    .is_none_or(|(_, unavailable, _)| !unavailable.is_empty())
+                    .is_none_or(|(_, unavailable_shards, _)| !unavailable_shards.is_empty())
             {
                 break;
             }
@@ -211,11 +211,9 @@ impl Placement {
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
             });
-        shards_to_substitute.extend(
-            overcrowded_shards
-                .into_iter()
-                .filter(|index| shape.stores(*index) && !is_unavailable(home_disks[index.get()])),
-        );
+        shards_to_substitute.extend(overcrowded_shards.into_iter().filter(|index| {
+            shape.stores_shard(*index) && !is_unavailable(home_disks[index.get()])
+        }));
         let mut used_disks: Vec<DiskId> = Vec::with_capacity(TOTAL_SHARDS);
         let has_max_shards = |used_disks: &[DiskId], disk| {
             used_disks.iter().filter(|other| **other == disk).count() >= max_shards_per_disk
@@ -262,10 +260,10 @@ impl Placement {
         map: &ClusterMap,
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
-        let (nodes, credit_pool) = (&gateway_state.nodes, gateway_state.nodes.credits());
+        let (nodes, credit_pool) = (&gateway_state.nodes, gateway_state.nodes.credit_pool());
         let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
-        let mut gets_credit = [false; TOTAL_SHARDS];
-        for ((_, disk), gets_credit) in self.initial_locations().zip(&mut gets_credit) {
+        let mut gets_credit_by_shard = [false; TOTAL_SHARDS];
+        for ((_, disk), gets_credit) in self.initial_locations().zip(&mut gets_credit_by_shard) {
             let node = map.node_of(disk)?;
             let earlier_shard_count = requested_nodes
                 .iter()
@@ -299,9 +297,9 @@ impl Placement {
         };
         let mut acquired_credits = acquired_credits.into_iter();
         Some(
-            gets_credit
+            gets_credit_by_shard
                 .into_iter()
-                .take(self.shape.total_shards())
+                .take(self.shape.total_shard_count())
                 .map(|gets_credit| {
                     if gets_credit {
                         acquired_credits.next()
@@ -364,11 +362,11 @@ mod tests {
                 .iter()
                 .for_each(|disk| *used_bytes.get_mut(disk).unwrap() += 1);
             if tracks_fill && stripe_count % 50 == 0 {
-                let statuses: Vec<_> = used_bytes
+                let disk_statuses: Vec<_> = used_bytes
                     .iter()
                     .map(|(id, used_bytes)| disk_status(*id, *used_bytes, disk_capacity(*id)))
                     .collect();
-                disk_fill = DiskFillLevels::from_statuses(statuses.iter());
+                disk_fill = DiskFillLevels::from_statuses(disk_statuses.iter());
             }
         }
         unreachable!("some disk must eventually fill up")
@@ -412,9 +410,11 @@ mod tests {
         // The disks differ in capacity but have equal weights, so the placement groups alone would
         // fill the small disks first.
         let disk_capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
-        let free_bytes: Vec<u64> = map.disks.keys().map(|disk| disk_capacity(*disk)).collect();
-        let max_stripe_count =
-            free_capacity(&free_bytes, Shape::FULL).bytes_at_full_tolerance / TOTAL_SHARDS as u64;
+        let free_bytes_per_disk: Vec<u64> =
+            map.disks.keys().map(|disk| disk_capacity(*disk)).collect();
+        let max_stripe_count = free_capacity(&free_bytes_per_disk, Shape::FULL)
+            .bytes_at_full_tolerance
+            / TOTAL_SHARDS as u64;
         let [count_without_tracking, count_with_tracking] = [false, true]
             .map(|tracks_fill| count_stripes_on_14_nodes(&map, disk_capacity, tracks_fill));
         assert!(

@@ -18,7 +18,7 @@ impl Fanout<'_> {
             &self.gateway_state.nodes,
             avoids_degraded_disks,
         )
-        .cap_tolerance(self.min_tolerance)
+        .with_min_tolerance_cap(self.min_tolerance)
     }
 
     /// Removes the shard from `shards_to_retry_on_home_disk`, and returns its home disk. Also
@@ -60,11 +60,11 @@ impl Fanout<'_> {
         let shard_attempts = self
             .attempts
             .iter()
-            .filter(|attempt| attempt.index == index);
+            .filter(|attempt| attempt.shard_index == index);
         let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
-        let (occupied_disks, disk_fill, seed) = (
+        let (disks_to_avoid, disk_fill, seed) = (
             self.disks_to_spread_away_from(index, &unavailable_disks),
-            nodes.disk_fill(),
+            nodes.disk_fill_levels(),
             rand::random(),
         );
         let mut shard_disks = self.expected_disks();
@@ -100,7 +100,7 @@ impl Fanout<'_> {
                 };
                 let (_, substitute) = self
                     .map
-                    .choose_substitutes(&occupied_disks, &[index], substitute_weight, seed)?
+                    .choose_substitutes(&disks_to_avoid, &[index], substitute_weight, seed)?
                     .first()
                     .copied()?;
                 shard_disks[index.get()] = Some(substitute);
@@ -118,7 +118,7 @@ impl Fanout<'_> {
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
         self.attempts
             .iter()
-            .filter(|attempt| attempt.index == index && counts_as_attempt(attempt.disk))
+            .filter(|attempt| attempt.shard_index == index && counts_as_attempt(attempt.disk))
             .count()
     }
 
@@ -130,14 +130,14 @@ impl Fanout<'_> {
         index: ShardIndex,
         unavailable_disks: &UnavailableDisks<'_>,
     ) -> Vec<DiskId> {
-        let is_pending =
+        let is_other_pending_shard =
             |other: &ShardIndex| *other != index && self.durable_copies[other.get()].is_none();
         let durable_disks = self.durable_copies.iter().flatten().map(|(disk, _)| *disk);
         let standby_disks = self.standby_copies.iter().flatten().map(|(disk, _)| *disk);
         let pending_attempts = self
             .attempts
             .iter()
-            .filter(|attempt| !attempt.is_finished && is_pending(&attempt.index));
+            .filter(|attempt| !attempt.is_finished && is_other_pending_shard(&attempt.shard_index));
         let failed_disks = self
             .failed_disks
             .iter()
@@ -156,7 +156,7 @@ impl Fanout<'_> {
     fn expected_disks(&self) -> [Option<DiskId>; TOTAL_SHARDS] {
         let mut shard_disks = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {
-            shard_disks[attempt.index.get()] = Some(attempt.disk);
+            shard_disks[attempt.shard_index.get()] = Some(attempt.disk);
         }
         for (expected_disk, standby_and_durable) in shard_disks
             .iter_mut()
@@ -202,7 +202,7 @@ impl Fanout<'_> {
 
     pub(super) fn timeout_error(&self) -> FanoutError {
         let durable_count = self.durable_copies.iter().flatten().count();
-        let total_shards = self.stripe.shape().total_shards();
+        let total_shards = self.stripe.shape().total_shard_count();
         FanoutError::Unavailable(format!(
             "only {durable_count} of {total_shards} shards are durable, and no other disk that \
              could store the rest is responding"

@@ -26,7 +26,7 @@ const RETRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(20), Duration:
 
 /// A holder that failed to supply a shard.
 pub(super) struct FailedHolder {
-    pub(super) index: ShardIndex,
+    pub(super) shard_index: ShardIndex,
     pub(super) disk: DiskId,
     pub(super) reason: NodeError,
 }
@@ -56,7 +56,7 @@ impl Gather {
     pub(super) fn refresh_shard_flags(&mut self) {
         for index in self.row.shards() {
             let holder = self.next_holder(index);
-            let shard = &mut self.shards[index.get()];
+            let shard = &mut self.shard_states[index.get()];
             shard.is_failed = holder.is_none();
             shard.is_late |= holder.is_some_and(|(_, is_ready)| !is_ready);
         }
@@ -72,12 +72,12 @@ impl Gather {
             .shard_locations(&self.row, index)
             .chain(self.home_disk_fallback(index));
         holder_disks
-            .filter(|disk| !self.has_failed(index, *disk))
+            .filter(|disk| !self.has_holder_failed(index, *disk))
             .find_map(|disk| {
                 let node = self
                     .map
                     .node_of(disk)
-                    .filter(|node| self.health_view.is_connected(*node))?;
+                    .filter(|node| self.health_view.is_connected_or_dormant(*node))?;
                 Some((
                     disk,
                     self.health_view.is_ready(node, disk) && !self.map.is_lost(disk),
@@ -91,22 +91,22 @@ impl Gather {
     fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
-            .filter(|override_disk| self.lacks_intact_shard(index, *override_disk))?;
+            .filter(|substitute_disk| self.lacks_intact_shard(index, *substitute_disk))?;
         self.map.home_disk_of(&self.row, index)
     }
 
     /// Returns whether the disk has reported that the shard is missing or damaged.
     fn lacks_intact_shard(&self, index: ShardIndex, disk: DiskId) -> bool {
         self.failed_holders.iter().any(|failed_holder| {
-            (failed_holder.index, failed_holder.disk) == (index, disk)
+            (failed_holder.shard_index, failed_holder.disk) == (index, disk)
                 && failed_holder.is_permanent()
         })
     }
 
-    fn has_failed(&self, index: ShardIndex, disk: DiskId) -> bool {
+    fn has_holder_failed(&self, index: ShardIndex, disk: DiskId) -> bool {
         self.failed_holders
             .iter()
-            .any(|failed_holder| (failed_holder.index, failed_holder.disk) == (index, disk))
+            .any(|failed_holder| (failed_holder.shard_index, failed_holder.disk) == (index, disk))
     }
 
     /// Returns whether repair may have moved this shard since the stripe's row was read, or is
@@ -154,7 +154,7 @@ impl Gather {
         } else {
             let reachable_shard_count = ShardIndex::all()
                 .filter(|index| {
-                    !self.shards[index.get()].is_failed || self.may_become_available(*index)
+                    !self.shard_states[index.get()].is_failed || self.may_become_available(*index)
                 })
                 .count();
             if reachable_shard_count < DATA_SHARDS || Instant::now() >= retry_deadline {
@@ -165,7 +165,7 @@ impl Gather {
             // would only reject the fetch again.
             let (inbox, retry_at) = (self.inbox.clone(), Instant::now() + backoff);
             while self.next_fetches().is_none()
-                && let Ok(responses) = timeout_at(retry_at, inbox.take(1)).await
+                && let Ok(responses) = timeout_at(retry_at, inbox.wait_and_take(1)).await
             {
                 self.handle_responses(responses).await;
             }
@@ -223,7 +223,7 @@ impl Gather {
         let stripe_id = self.row.id;
         tracing::warn!(stripe = %stripe_id, reasons = reasons.join("; "), "failed to read a stripe");
         let available_count = self
-            .shards
+            .shard_states
             .iter()
             .filter(|shard| !shard.is_failed && !shard.is_omitted)
             .count();
@@ -234,7 +234,7 @@ impl Gather {
 
     /// Explains why a shard is missing. Returns `None` if it is neither failed nor late.
     fn missing_reason(&self, index: ShardIndex) -> Option<String> {
-        let shard = &self.shards[index.get()];
+        let shard = &self.shard_states[index.get()];
         if !shard.is_failed {
             return shard.is_late.then(|| "no response yet".to_owned());
         }
@@ -247,7 +247,7 @@ impl Gather {
         if let Some(FailedHolder { disk, reason, .. }) = self
             .failed_holders
             .iter()
-            .rfind(|failed_holder| failed_holder.index == index)
+            .rfind(|failed_holder| failed_holder.shard_index == index)
         {
             return Some(format!("disk {disk}: {reason}"));
         }
@@ -263,26 +263,26 @@ impl Gather {
 
     pub(super) fn handle_fetch_failure(
         &mut self,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         disk: DiskId,
         reason: NodeError,
     ) {
         if let NodeError::Rejected(
             error @ (ShardError::Damaged | ShardError::NotFound | ShardError::UnknownDisk),
         ) = reason
-            && !(self.may_have_moved(index) && error != ShardError::Damaged)
+            && !(self.may_have_moved(shard_index) && error != ShardError::Damaged)
         {
             increment(&self.gateway_state.counters.bad_shards);
             tracing::warn!(
                 stripe = %self.row.id,
-                %index,
+                index = %shard_index,
                 target = %disk,
                 %error,
                 "a shard is damaged or missing; reading from the other shards until it is repaired"
             );
         }
         self.record_failed_holder(FailedHolder {
-            index,
+            shard_index,
             disk,
             reason,
         });
@@ -290,10 +290,10 @@ impl Gather {
 
     /// Records a failed holder. The shard falls back to its next holder, or is marked as failed.
     pub(super) fn record_failed_holder(&mut self, failed_holder: FailedHolder) {
-        let index = failed_holder.index;
+        let shard_index = failed_holder.shard_index;
         self.failed_holders.push(failed_holder);
-        let holder = self.next_holder(index);
-        let shard = &mut self.shards[index.get()];
+        let holder = self.next_holder(shard_index);
+        let shard = &mut self.shard_states[shard_index.get()];
         shard.is_failed = holder.is_none();
         shard.is_late = holder.is_some_and(|(_, is_ready)| !is_ready);
     }

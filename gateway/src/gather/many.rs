@@ -8,7 +8,7 @@
 
 use super::are_blocks_intact;
 use super::plan::needed_ranges;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::nodes::{FetchManyResponse, Inbox};
 use crate::shared::GatewayState;
 use bytes::Bytes;
@@ -40,13 +40,13 @@ const HEDGE_DELAYS_MAX: usize = 8;
 struct ShardFetch<'a> {
     node: NodeId,
     row: &'a StripeRow,
-    shard: ShardRef,
+    shard_ref: ShardRef,
     blocks: Range<usize>,
-    chunks: Vec<Chunk>,
+    chunks: Vec<RangeChunk>,
 }
 
 /// The part of a requested range that lies in one shard.
-struct Chunk {
+struct RangeChunk {
     /// `(index of the requested range, index of this chunk within that range)`.
     output_position: (usize, usize),
     payload_range: Range<usize>,
@@ -56,7 +56,7 @@ struct Chunk {
 /// could not read. Waits for pool memory, so the caller must hold none.
 pub(crate) async fn gather_many(
     gateway_state: &GatewayState,
-    memory_account: Flow,
+    memory_account: UserFlow,
     ranges: &[(Arc<StripeRow>, Range<usize>)],
 ) -> Vec<Option<Vec<Bytes>>> {
     let (fetches, chunk_counts) = plan_fetches(gateway_state, ranges);
@@ -89,29 +89,34 @@ pub(crate) async fn gather_many(
         };
         let mut response_data = Bytes::from_owner(grant.seal().await.into_buffer().freeze());
         for (fetch, checksum_table) in requests[tag].iter().zip(checksum_tables) {
-            let (blocks, blocks_start) = (
+            let (block_bytes, blocks_start) = (
                 response_data.split_to(fetch.blocks.len()),
                 fetch.blocks.start,
             );
-            let index = fetch.shard.index;
+            let index = fetch.shard_ref.index;
             if checksum_table.is_ok_and(|checksum_table| {
-                are_blocks_intact(fetch.row, index, blocks_start, &blocks, &checksum_table)
+                are_blocks_intact(
+                    fetch.row,
+                    index,
+                    blocks_start,
+                    &block_bytes,
+                    &checksum_table,
+                )
             }) {
-                for Chunk {
-                    output_position: position,
+                for RangeChunk {
+                    output_position,
                     payload_range,
                 } in &fetch.chunks
                 {
-                    let chunk = blocks.slice(
+                    let chunk = block_bytes.slice(
                         payload_range.start - blocks_start..payload_range.end - blocks_start,
                     );
-                    chunks_by_range[position.0][position.1] = Some(chunk);
+                    chunks_by_range[output_position.0][output_position.1] = Some(chunk);
                 }
             }
         }
     }
-    let all_chunks_or_none =
-        |chunks_by_range: Vec<Option<Bytes>>| chunks_by_range.into_iter().collect();
+    let all_chunks_or_none = |range_chunks: Vec<Option<Bytes>>| range_chunks.into_iter().collect();
     chunks_by_range
         .into_iter()
         .map(all_chunks_or_none)
@@ -133,14 +138,14 @@ async fn collect_responses(
         if responses.len() >= expected_count {
             break;
         }
-        let remaining_responses = inbox.take(expected_count - responses.len());
+        let remaining_responses = inbox.wait_and_take(expected_count - responses.len());
         let wait_result =
             timeout(gateway_state.nodes.fetch_hedge_delay(), remaining_responses).await;
-        let wait_result = wait_result.unwrap_or_else(|_| inbox.take_now());
-        if wait_result.is_empty() && !responses.is_empty() {
+        let new_responses = wait_result.unwrap_or_else(|_| inbox.take_now());
+        if new_responses.is_empty() && !responses.is_empty() {
             break;
         }
-        responses.extend(wait_result);
+        responses.extend(new_responses);
     }
     responses
 }
@@ -166,14 +171,14 @@ fn plan_fetches<'a>(
             (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| ShardFetch {
                 node,
                 row,
-                shard: ShardRef {
+                shard_ref: ShardRef {
                     stripe: row.id,
                     index,
                     disk,
                     digest: row.digests[index.get()],
                 },
                 blocks: shard_range.block_range,
-                chunks: vec![Chunk {
+                chunks: vec![RangeChunk {
                     output_position: (range_index, chunk_index),
                     payload_range: shard_range.payload_range,
                 }],
@@ -193,12 +198,12 @@ fn plan_fetches<'a>(
 /// Sorts the fetches by node, and merges those that overlap or touch.
 fn merge_adjacent(mut fetches: Vec<ShardFetch<'_>>) -> Vec<ShardFetch<'_>> {
     fetches.sort_unstable_by_key(|fetch| {
-        let ShardRef { stripe, index, .. } = fetch.shard;
+        let ShardRef { stripe, index, .. } = fetch.shard_ref;
         (fetch.node, stripe, index.get(), fetch.blocks.start)
     });
     fetches.dedup_by(|next, previous| {
         let end = next.blocks.end.max(previous.blocks.end);
-        let is_mergeable = next.shard == previous.shard
+        let is_mergeable = next.shard_ref == previous.shard_ref
             && next.blocks.start <= previous.blocks.end
             && end - previous.blocks.start <= MERGED_BYTES_MAX;
         if is_mergeable {
@@ -216,13 +221,13 @@ fn split_into_requests<'a, 'row>(
     mut fetches: &'a [ShardFetch<'row>],
 ) -> Vec<&'a [ShardFetch<'row>]> {
     let mut requests = Vec::new();
-    while let Some(first) = fetches.first() {
+    while let Some(first_fetch) = fetches.first() {
         let (mut data_bytes, mut response_bytes) = (0, FRAMING_BYTES_MAX);
         let fitting_fetches = fetches.iter().take_while(|fetch| {
             let block_count = fetch.row.shard_bytes().div_ceil(CRC_BLOCK_BYTES);
             data_bytes += fetch.blocks.len();
             response_bytes += FRAMING_BYTES_MAX + block_count * CHECKSUM_BYTES_MAX;
-            fetch.node == first.node
+            fetch.node == first_fetch.node
                 && data_bytes <= FETCH_MANY_BYTES_MAX
                 && response_bytes <= MESSAGE_BYTES_MAX
         });
@@ -245,7 +250,7 @@ fn send_request(
     let link = gateway_state.nodes.link_or_wake(fetches.first()?.node)?;
     let byte_count = buffer.len();
     let to_block_range = |fetch: &ShardFetch<'_>| BlockRange {
-        shard: fetch.shard,
+        shard: fetch.shard_ref,
         offset: fetch.blocks.start as u32,
         bytes: fetch.blocks.len() as u32,
     };
@@ -254,7 +259,7 @@ fn send_request(
         .ok()?;
     gateway_state
         .counters
-        .traffic
+        .node_traffic
         .record_fetch(link.provider(), byte_count);
     increment(&gateway_state.counters.batched_fetches);
     Some(())

@@ -39,7 +39,7 @@ pub(super) struct ShardState {
 /// Returns the state of each shard before anything is fetched.
 pub(super) fn initial_states(shape: Shape) -> [ShardState; TOTAL_SHARDS] {
     std::array::from_fn(|shard_number| ShardState {
-        is_omitted: ShardIndex::new(shard_number).is_some_and(|index| !shape.stores(index)),
+        is_omitted: ShardIndex::new(shard_number).is_some_and(|index| !shape.stores_shard(index)),
         ..ShardState::default()
     })
 }
@@ -56,13 +56,13 @@ impl ShardState {
             || self
                 .received_ranges
                 .iter()
-                .any(|received_range| covers(received_range, range))
+                .any(|received_range| range_covers(received_range, range))
     }
 
     fn is_in_flight(&self, range: &Range<usize>) -> bool {
         self.in_flight_range
             .as_ref()
-            .is_some_and(|in_flight_range| covers(in_flight_range, range))
+            .is_some_and(|in_flight_range| range_covers(in_flight_range, range))
     }
 
     fn is_failed_or_late(&self) -> bool {
@@ -101,7 +101,7 @@ pub(super) fn needed_ranges(geometry: StripeGeometry, range: Range<usize>) -> Ve
         .collect()
 }
 
-pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
+pub(super) fn range_covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
 }
 
@@ -109,12 +109,12 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 /// ones.
 pub(super) fn has_enough_shards(
     shard_ranges: &[ShardRange],
-    shards: &[ShardState; TOTAL_SHARDS],
+    shard_states: &[ShardState; TOTAL_SHARDS],
 ) -> bool {
-    match blocks_to_rebuild(shard_ranges, shards) {
+    match blocks_to_rebuild(shard_ranges, shard_states) {
         None => true,
         Some((range, _)) => {
-            shards
+            shard_states
                 .iter()
                 .filter(|shard| shard.has_received(&range))
                 .count()
@@ -127,10 +127,10 @@ pub(super) fn has_enough_shards(
 /// missing. Returns `None` if all needed blocks have been received.
 pub(super) fn blocks_to_rebuild(
     shard_ranges: &[ShardRange],
-    shards: &[ShardState; TOTAL_SHARDS],
+    shard_states: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
     covering_range_and_shards(shard_ranges.iter().filter(|shard_range| {
-        !shards[shard_range.index.get()].has_received(&shard_range.block_range)
+        !shard_states[shard_range.index.get()].has_received(&shard_range.block_range)
     }))
 }
 
@@ -156,19 +156,20 @@ fn covering_range(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 /// shards. Among those, shards that the read needs anyway are preferred.
 pub(super) fn plan_fetches(
     shard_ranges: &[ShardRange],
-    shards: &[ShardState; TOTAL_SHARDS],
+    shard_states: &[ShardState; TOTAL_SHARDS],
 ) -> FetchPlan {
     let missing_ranges = || {
         shard_ranges.iter().filter(|shard_range| {
-            !shards[shard_range.index.get()].has_received(&shard_range.block_range)
+            !shard_states[shard_range.index.get()].has_received(&shard_range.block_range)
         })
     };
     let should_request = |shard_range: &&ShardRange| {
-        !shards[shard_range.index.get()].is_failed_or_late()
-            && !shards[shard_range.index.get()].is_in_flight(&shard_range.block_range)
+        !shard_states[shard_range.index.get()].is_failed_or_late()
+            && !shard_states[shard_range.index.get()].is_in_flight(&shard_range.block_range)
     };
     let Some((rebuild_range, unavailable_shards)) = covering_range_and_shards(
-        missing_ranges().filter(|shard_range| shards[shard_range.index.get()].is_failed_or_late()),
+        missing_ranges()
+            .filter(|shard_range| shard_states[shard_range.index.get()].is_failed_or_late()),
     ) else {
         return FetchPlan::Fetch(
             missing_ranges()
@@ -186,7 +187,7 @@ pub(super) fn plan_fetches(
     let needed_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_some());
     let other_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_none());
     for index in needed_shards.chain(other_shards) {
-        let shard = &shards[index.get()];
+        let shard = &shard_states[index.get()];
         if shard.has_received(&rebuild_range) {
             rebuild_input_count += 1;
             continue;
@@ -220,7 +221,7 @@ pub(super) fn plan_fetches(
     // Fewer than ten shards are usable without the late ones, so request the late shards too and
     // wait for them.
     for index in ShardIndex::all() {
-        let shard = &shards[index.get()];
+        let shard = &shard_states[index.get()];
         if shard.is_failed || !shard.is_late || shard.has_received(&rebuild_range) {
             continue;
         }
@@ -235,7 +236,7 @@ pub(super) fn plan_fetches(
     }
     let needed_shards_may_arrive = unavailable_shards
         .iter()
-        .all(|index| !shards[index.get()].is_failed);
+        .all(|index| !shard_states[index.get()].is_failed);
     if rebuild_input_count >= DATA_SHARDS || needed_shards_may_arrive {
         FetchPlan::Fetch(fetches)
     } else {
@@ -330,8 +331,8 @@ mod tests {
         shards[0].is_failed = true;
         shards[3].is_late = true;
         let fetches = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
-        let indexes: Vec<_> = fetches.iter().map(|(index, _)| *index).collect();
-        assert_eq!(indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
+        let shard_indexes: Vec<_> = fetches.iter().map(|(index, _)| *index).collect();
+        assert_eq!(shard_indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert!(
             fetches
                 .iter()

@@ -20,7 +20,7 @@ use tenfour_types::{Shape, ShardIndex};
 
 /// Reconstructed blocks of a missing shard.
 pub(super) struct RebuiltBlocks {
-    pub(super) index: ShardIndex,
+    pub(super) shard_index: ShardIndex,
     pub(super) range: Range<usize>,
     pub(super) bytes: Bytes,
 }
@@ -28,16 +28,18 @@ pub(super) struct RebuiltBlocks {
 impl Gather {
     /// Reconstructs the missing blocks. Returns `None` if the result failed verification and other
     /// shards must be fetched.
-    pub(super) fn rebuild(&mut self) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
+    pub(super) fn rebuild_missing_blocks(
+        &mut self,
+    ) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
         let Some((range, missing_shards)) =
-            plan::blocks_to_rebuild(&self.needed_ranges, &self.shards)
+            plan::blocks_to_rebuild(&self.needed_ranges, &self.shard_states)
         else {
             return Ok(Some(Vec::new()));
         };
         let shape = self.row.shape();
         if is_planted(Bug::LostShardIsZero) && shape != Shape::FULL {
-            let zeroed_blocks = |index| RebuiltBlocks {
-                index,
+            let zeroed_blocks = |shard_index| RebuiltBlocks {
+                shard_index,
                 range: range.clone(),
                 bytes: vec![0; range.len()].into(),
             };
@@ -49,10 +51,10 @@ impl Gather {
         for blocks in self
             .fetched_blocks
             .iter()
-            .filter(|blocks| plan::covers(&blocks.range, &range))
+            .filter(|blocks| plan::range_covers(&blocks.range, &range))
         {
             let range_in_blocks = range.start - blocks.range.start..range.end - blocks.range.start;
-            input_shards[blocks.index.get()] = blocks.bytes.get(range_in_blocks);
+            input_shards[blocks.shard_index.get()] = blocks.bytes.get(range_in_blocks);
         }
         let mut output_buffers: Vec<(usize, Vec<u8>)> = missing_shards
             .iter()
@@ -74,15 +76,15 @@ impl Gather {
         })?;
         self.gateway_state
             .counters
-            .reconstructions
+            .reconstructing_reads
             .fetch_add(1, Ordering::Relaxed);
         let mut rebuilt_blocks = Vec::with_capacity(missing_shards.len());
         for (index, (_, bytes)) in missing_shards.into_iter().zip(output_buffers) {
             if range.len() == self.row.shard_bytes() && !self.matches_digest(index, &bytes) {
-                return self.exclude_next_parity(&range, index).map(|()| None);
+                return self.exclude_next_parity_shard(&range, index).map(|()| None);
             }
             rebuilt_blocks.push(RebuiltBlocks {
-                index,
+                shard_index: index,
                 range: range.clone(),
                 bytes: Bytes::from(bytes),
             });
@@ -106,7 +108,7 @@ impl Gather {
     ///
     /// Exclusions accumulate until fewer than ten shards would remain. Then only the newest
     /// exclusion is kept, because that shard may be the only corrupt one.
-    fn exclude_next_parity(
+    fn exclude_next_parity_shard(
         &mut self,
         range: &Range<usize>,
         mismatched_index: ShardIndex,
@@ -116,7 +118,7 @@ impl Gather {
             .skip(DATA_SHARDS)
             .filter(|index| Some(*index) > last_excluded);
         let suspect_shard =
-            parity_shards.find(|index| self.shards[index.get()].has_received(range));
+            parity_shards.find(|index| self.shard_states[index.get()].has_received(range));
         let stripe_id = self.row.id;
         tracing::error!(
             stripe = %stripe_id,
@@ -127,11 +129,17 @@ impl Gather {
         );
         let suspect_shard = suspect_shard.ok_or_else(|| self.unavailable_error())?;
         self.fetched_blocks
-            .retain(|blocks| blocks.index != suspect_shard);
-        self.shards[suspect_shard.get()].clear_blocks();
+            .retain(|blocks| blocks.shard_index != suspect_shard);
+        self.shard_states[suspect_shard.get()].clear_blocks();
         self.excluded_parity_shards.push(suspect_shard);
         self.refresh_shard_flags();
-        if self.shards.iter().filter(|shard| !shard.is_failed).count() < DATA_SHARDS {
+        if self
+            .shard_states
+            .iter()
+            .filter(|shard| !shard.is_failed)
+            .count()
+            < DATA_SHARDS
+        {
             self.excluded_parity_shards = vec![suspect_shard];
             self.refresh_shard_flags();
         }

@@ -28,12 +28,12 @@ use tokio::time::Instant;
 
 /// A batch looks up the stripe locations of at most this many bytes of each object. The object's
 /// reader looks up the remaining locations on demand.
-const LOCATED_BYTES_MAX: u64 = 16 << 20;
+const LOOKUP_RANGE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum length of a read that is fetched as part of a batch. Longer reads gain nothing from
 /// sharing a message.
 const BATCHED_READ_BYTES_MAX: u64 = 1 << 20;
 /// Number of ordinary reads that a batch runs at the same time.
-const CONCURRENT_SINGLE_READS_MAX: usize = 32;
+const CONCURRENT_ORDINARY_READS_MAX: usize = 32;
 
 impl Gateway {
     /// Implements [`tenfour_ops::Backend::look_up_many`].
@@ -46,7 +46,7 @@ impl Gateway {
         if metadata.level() < BATCHED_READS_LEVEL {
             return Ok(BatchLookup::skipped(metadata.config(), reads.len()));
         }
-        let bucket_id = self.authorize(authorizer).await?.bucket.id;
+        let bucket = self.authorize(authorizer).await?.bucket.id;
         let routing_config = metadata.config();
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
         // Sorted keys are faster to look up: adjacent keys share blocks of the metadata store, and
@@ -56,9 +56,9 @@ impl Gateway {
         for (read_index, &(key, range)) in sorted_reads {
             if !matches!(range, ReadRange::Part(_)) {
                 let (start, end) = lookup_range(range).unwrap_or_default();
-                let group_id = metadata.group_of(bucket_id, key);
+                let group_id = metadata.group_of(bucket, key);
                 let (read_indexes, group_reads) = reads_by_group.entry(group_id).or_default();
-                let end = end.min(start.saturating_add(LOCATED_BYTES_MAX));
+                let end = end.min(start.saturating_add(LOOKUP_RANGE_BYTES_MAX));
                 read_indexes.push(read_index);
                 group_reads.push((key.clone(), (start, end)));
             }
@@ -67,31 +67,32 @@ impl Gateway {
         let queries =
             reads_by_group
                 .into_iter()
-                .map(|(group_id, (read_indexes, reads))| async move {
+                .map(|(group_id, (read_indexes, group_reads))| async move {
                     let query = IndexQuery::Objects {
-                        bucket: bucket_id,
-                        keys_and_ranges: reads,
+                        bucket,
+                        keys_and_ranges: group_reads,
                     };
                     (group_id, read_indexes, lease.query(group_id, query).await)
                 });
-        let lookup_future = self.counters().lookup.measure(join_all(queries));
+        let lookup_future = self.counters().lookup.time_future(join_all(queries));
         let responses = trace::with_span("look up", lookup_future).await;
 
         let mut config = metadata.config();
         let is_config_stale = responses.iter().any(|(_, _, result)| {
-            matches!(result, Ok((response, _)) if response.config > config.version)
+            matches!(result, Ok((response, _)) if response.config_version > config.version)
         });
         if is_config_stale && !is_planted(Bug::StalePermissions) {
             let refresh_result = metadata.refresh_config().await;
-            config = refresh_result.map_err(|error| ReadError::Metadata(error.to_string()))?;
+            config = refresh_result
+                .map_err(|error| ReadError::MetadataUnavailable(error.to_string()))?;
         }
         let authorization = Authorization {
             config_version: config.version,
             bucket: AuthorizedBucket::new(authorizer.check(&config)?, &config),
         };
-        let may_have_split = !Arc::ptr_eq(&routing_config, &metadata.config());
+        let groups_may_have_split = !Arc::ptr_eq(&routing_config, &metadata.config());
         let mut lookup = BatchLookup::skipped(config, reads.len());
-        if authorization.bucket.id != bucket_id {
+        if authorization.bucket.id != bucket {
             // The bucket was recreated.
             return Ok(lookup);
         }
@@ -102,21 +103,21 @@ impl Gateway {
                     // Fail these reads now. Looking them up one by one would only wait for the same
                     // unavailable group again.
                     for read_index in read_indexes {
-                        let error = ReadError::Metadata(error.to_string());
-                        lookup.objects[read_index] = Some(Err(error));
+                        let error = ReadError::MetadataUnavailable(error.to_string());
+                        lookup.open_results[read_index] = Some(Err(error));
                     }
                     continue;
                 }
                 Err(_) => continue,
             };
             let IndexResponse::Objects(views) = response.response else {
-                return Err(super::unexpected_response());
+                return Err(super::unexpected_response_error());
             };
             for (read_index, view) in read_indexes.into_iter().zip(views) {
                 let (key, range) = reads[read_index];
                 // A split of the metadata group may have moved the key to another group since the
                 // query was built.
-                if !may_have_split || metadata.group_of(bucket_id, key) == group_id {
+                if !groups_may_have_split || metadata.group_of(bucket, key) == group_id {
                     let (read_request, view_and_ticket) =
                         ((key, None, range), (view, read_ticket.clone()));
                     let result = self.open_looked_up_version(
@@ -125,14 +126,14 @@ impl Gateway {
                         read_request,
                         view_and_ticket,
                     );
-                    lookup.objects[read_index] = Some(result.map(OpenObject::boxed));
+                    lookup.open_results[read_index] = Some(result.map(OpenObject::boxed));
                 }
             }
         }
         Ok(lookup)
     }
 
-    /// Implements [`tenfour_ops::Backend::prefetch`]. Until the client consumes the fetched data,
+    /// Implements [`tenfour_ops::Backend::prefetch_bodies`]. Until the client consumes the fetched data,
     /// other requests may evict it to reclaim its memory.
     pub(crate) async fn prefetch(
         &self,
@@ -152,19 +153,19 @@ impl Gateway {
         if self.metadata().level() >= BATCHED_READS_LEVEL {
             self.fetch_together(&mut readers).await;
         }
-        let mut single_reads = Vec::new();
+        let mut ordinary_reads = Vec::new();
         for (body_index, reader) in readers {
             if reader.needs_fetch() {
-                single_reads.push(Box::pin(async move {
+                ordinary_reads.push(Box::pin(async move {
                     let result = reader.fill_buffer().await.map(drop);
                     reader.park_buffer();
                     (body_index, result)
                 }));
             }
         }
-        let mut single_reads =
-            futures::stream::iter(single_reads).buffer_unordered(CONCURRENT_SINGLE_READS_MAX);
-        while let Some((body_index, result)) = single_reads.next().await {
+        let mut ordinary_reads =
+            futures::stream::iter(ordinary_reads).buffer_unordered(CONCURRENT_ORDINARY_READS_MAX);
+        while let Some((body_index, result)) = ordinary_reads.next().await {
             results[body_index] = result;
         }
         results
@@ -173,16 +174,16 @@ impl Gateway {
     async fn fetch_together(&self, readers: &mut [(usize, &mut ObjectReader)]) {
         let (mut steps, mut ranges) = (Vec::new(), Vec::new());
         for (_, reader) in readers {
-            if let Some((segment, step)) = reader.single_step_read() {
+            if let Some((segment, step)) = reader.plan_single_step_read() {
                 ranges.push((segment.stripe_row.clone(), step.stored_range.clone()));
-                steps.push((reader.cache_pages_for(&segment), step, reader));
+                steps.push((reader.paged_extent_for(&segment), step, reader));
             }
         }
         let Some(memory_account) = steps.first().map(|(_, _, reader)| reader.memory_account) else {
             return;
         };
-        let gateway_state = &self.shared;
-        let gather_future = gateway_state.counters.gather.measure(gather_many(
+        let gateway_state = &self.state;
+        let gather_future = gateway_state.counters.gather.time_future(gather_many(
             gateway_state,
             memory_account,
             &ranges,
@@ -211,13 +212,13 @@ impl ObjectReader {
 
     /// Plans a read that is short and lies within one stripe. Returns the data's location
     /// (segment), and one step that reads all of it. Returns `None` for any other read.
-    fn single_step_read(&self) -> Option<(Segment, ReadStep)> {
+    fn plan_single_step_read(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
             self.end_offset - self.fetch_offset <= BATCHED_READ_BYTES_MAX
                 && segment.object_offset <= self.fetch_offset
                 && self.end_offset <= segment.object_offset + u64::from(segment.extent.bytes)
         })?;
-        let step = self.next_step(segment, self.max_step_bytes);
+        let step = self.plan_next_step(segment, self.max_step_bytes);
         Some((segment.clone(), step))
     }
 }

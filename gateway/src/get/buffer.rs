@@ -79,7 +79,7 @@ pub(super) struct ReadStep {
 
 /// An in-progress read from the nodes.
 pub(super) struct Prefetch {
-    pub(super) gather: SharedRead,
+    pub(super) shared_read: SharedRead,
     pub(super) step: ReadStep,
     pub(super) paged_extent: cache::PagedExtent,
 }

@@ -14,7 +14,7 @@ use super::encrypted::KeyState;
 use super::pin::VersionPin;
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::nodes::{DeliveryResponse, Inbox, Link, NodeError};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -55,7 +55,7 @@ impl ObjectReader {
     /// unencrypted. The range must be long enough, and must not be cached. Some node must be able
     /// to deliver part of the first stripe.
     pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
-        let gateway_state = self.gateway.shared.clone();
+        let gateway_state = self.gateway.state.clone();
         let is_eligible = gateway_state.direct_reads.is_enabled()
             && self.end_offset - self.delivered_offset
                 >= gateway_state.direct_reads.min_bytes.max(1)
@@ -69,15 +69,15 @@ impl ObjectReader {
             range_start: self.fetch_offset,
         };
         // On an error, fall back to the ordinary read path, which will report it.
-        let Ok(stripe) = self.plan_stripe(direct_read).await else {
+        let Ok(planned_stripe) = self.plan_stripe(direct_read).await else {
             return false;
         };
-        if stripe.sources.iter().all(Option::is_none) {
+        if planned_stripe.sources.iter().all(Option::is_none) {
             return false;
         }
         increment(&gateway_state.counters.direct_reads);
         self.version_pin
-            .renew_or_release(&self.gateway, &self.object, true);
+            .renew_or_release(&self.gateway, &self.object_version, true);
         self.direct_read = Some(direct_read);
         true
     }
@@ -93,12 +93,12 @@ impl ObjectReader {
         }
         let buffered_end = std::mem::replace(&mut self.fetch_offset, self.delivered_offset);
         let is_cached = self.current_segment().await.is_ok_and(|segment| {
-            let step = self.next_step(&segment, STRIPE_DATA_BYTES_MAX);
-            let last_byte = step.stored_range.end - 1..step.stored_range.end;
+            let step = self.plan_next_step(&segment, STRIPE_DATA_BYTES_MAX);
+            let last_byte_range = step.stored_range.end - 1..step.stored_range.end;
             let (cache, paged_extent) =
-                (&self.gateway.shared.cache, self.cache_pages_for(&segment));
+                (&self.gateway.state.cache, self.paged_extent_for(&segment));
             cache
-                .first_cached_page_index(paged_extent, last_byte)
+                .first_cached_page_index(paged_extent, last_byte_range)
                 .is_some()
         });
         if is_cached {
@@ -118,47 +118,56 @@ impl ObjectReader {
         else {
             return Ok(None);
         };
-        let stripe = self.plan_stripe(direct_read).await?;
-        let chunk_lengths = stripe.chunks.iter().map(|chunk| u64::from(chunk.bytes));
+        let planned_stripe = self.plan_stripe(direct_read).await?;
+        let chunk_lengths = planned_stripe
+            .chunks
+            .iter()
+            .map(|chunk| u64::from(chunk.bytes));
         self.fetch_offset += chunk_lengths.sum::<u64>();
         self.delivered_offset = self.fetch_offset;
-        Ok(Some(Box::new(stripe)))
+        Ok(Some(Box::new(planned_stripe)))
     }
 
     /// Plans the chunks from `fetch_offset` to the end of the stripe that contains it. The total is
     /// capped at the number of bytes that may be in flight to one client.
     async fn plan_stripe(&mut self, direct_read: DirectRead) -> Result<PlannedStripe, ReadError> {
         let segment = self.current_segment().await?;
-        let gateway_state = self.gateway.shared.clone();
-        let row = &segment.stripe_row;
+        let gateway_state = self.gateway.state.clone();
+        let stripe_row = &segment.stripe_row;
         let max_bytes = STRIPE_DATA_BYTES_MAX.min(gateway_state.direct_reads.window_bytes as usize);
-        let stored_range = self.next_step(&segment, max_bytes).stored_range;
-        let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
-            .filter(|geometry| !stored_range.is_empty() && stored_range.end <= geometry.data_bytes)
-            .ok_or_else(|| {
-                ReadError::Unavailable(format!(
-                    "the metadata of stripe {} has an invalid data length",
-                    row.id
-                ))
-            })?;
+        let stored_range = self.plan_next_step(&segment, max_bytes).stored_range;
+        let geometry =
+            StripeGeometry::with_shape(stripe_row.data_bytes as usize, stripe_row.shape())
+                .filter(|geometry| {
+                    !stored_range.is_empty() && stored_range.end <= geometry.data_bytes
+                })
+                .ok_or_else(|| {
+                    ReadError::ShardsUnavailable(format!(
+                        "the metadata of stripe {} has an invalid data length",
+                        stripe_row.id
+                    ))
+                })?;
         let map = gateway_state.metadata.map();
-        gateway_state.nodes.wake_stripe_nodes(&map, row).await;
+        gateway_state
+            .nodes
+            .wake_stripe_nodes(&map, stripe_row)
+            .await;
         let health_view = gateway_state.nodes.view_for_reading();
         let find_holder = |shard_number: usize| {
             let index = ShardIndex::new(shard_number)?;
-            map.shard_locations(row, index).find_map(|disk| {
+            map.shard_locations(stripe_row, index).find_map(|disk| {
                 let is_ready = |node: &_| health_view.is_ready(*node, disk) && !map.is_lost(disk);
                 let link = gateway_state
                     .nodes
                     .link_or_wake(map.node_of(disk).filter(is_ready)?)?;
                 link.query_direct_read_support();
-                let shard_number = ShardRef {
-                    stripe: row.id,
+                let shard_ref = ShardRef {
+                    stripe: stripe_row.id,
                     index,
                     disk,
-                    digest: row.digests[index.get()],
+                    digest: stripe_row.digests[index.get()],
                 };
-                Some((link, shard_number))
+                Some((link, shard_ref))
             })
         };
         let holders: Vec<_> = geometry
@@ -170,14 +179,14 @@ impl ObjectReader {
         let mut offset_in_range = self.fetch_offset - direct_read.range_start;
         for (holder, payload_range) in holders {
             let mut source = None;
-            if let Some((link, shard)) = holder
+            if let Some((link, shard_ref)) = holder
                 && let Some(direct_read_support) = link.await_direct_read_support(deadline).await
                 && direct_read.route.is_supported_by_node(&direct_read_support)
             {
                 source = Some(ChunkSource {
                     link,
                     direct_read_support,
-                    shard,
+                    shard_ref,
                     payload_offset: payload_range.start as u32,
                 });
             }
@@ -197,10 +206,10 @@ impl ObjectReader {
         }
         Ok(PlannedStripe {
             gateway: self.gateway.clone(),
-            object: self.object.clone(),
+            object_version: self.object_version.clone(),
             flow: self.memory_account,
             range_start: direct_read.range_start,
-            version_pin: self.version_pin.share(),
+            version_pin: self.version_pin.share_renewal(),
             shard_bytes: geometry.shard_bytes as u32,
             segment,
             chunks,
@@ -213,15 +222,15 @@ impl ObjectReader {
 struct ChunkSource {
     link: Arc<Link>,
     direct_read_support: Arc<DirectReadSupport>,
-    shard: ShardRef,
+    shard_ref: ShardRef,
     payload_offset: u32,
 }
 
 /// The chunks of one stripe.
 struct PlannedStripe {
     gateway: Gateway,
-    object: ObjectVersion,
-    flow: Flow,
+    object_version: ObjectVersion,
+    flow: UserFlow,
     /// Offset of the requested range in the object.
     range_start: u64,
     shard_bytes: u32,
@@ -269,7 +278,7 @@ impl DirectStripe for PlannedStripe {
         digest_kind: DigestKind,
     ) -> Vec<Option<[u8; 32]>> {
         let (mut connection_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
-        let hedge_delay = self.gateway.shared.nodes.delivery_hedge_delay();
+        let hedge_delay = self.gateway.state.nodes.delivery_hedge_delay();
         for (chunk_index, (source, destination)) in
             self.sources.iter().zip(destinations).enumerate()
         {
@@ -277,7 +286,7 @@ impl DirectStripe for PlannedStripe {
                 continue;
             };
             let delivery = ChunkDelivery {
-                shard: source.shard,
+                shard: source.shard_ref,
                 shard_bytes: self.shard_bytes,
                 offset: source.payload_offset,
                 bytes: self.chunks[chunk_index].bytes,
@@ -314,16 +323,16 @@ impl DirectStripe for PlannedStripe {
         digests
     }
 
-    fn read(&self, range: Range<u64>) -> Box<dyn BodyStream> {
-        let (start, end) = (self.range_start + range.start, self.range_start + range.end);
+    fn read_through_gateway(&self, range: Range<u64>) -> Box<dyn BodyStream> {
+        let (start, end_offset) = (self.range_start + range.start, self.range_start + range.end);
         Box::new(FallbackReader(ObjectReader {
             gateway: self.gateway.clone(),
-            object: self.object.clone(),
+            object_version: self.object_version.clone(),
             segments: [self.segment.clone()].into(),
             are_segments_stale: false,
             delivered_offset: start,
             fetch_offset: start,
-            end_offset: end,
+            end_offset,
             key_state: KeyState::Unencrypted,
             memory_account: self.flow,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
@@ -331,7 +340,7 @@ impl DirectStripe for PlannedStripe {
             buffer: ReadBuffer::default(),
             buffer_ready_at: Instant::now(),
             parked_buffer: None,
-            version_pin: self.version_pin.share(),
+            version_pin: self.version_pin.share_renewal(),
             direct_read: None,
         }))
     }
@@ -365,11 +374,17 @@ async fn deliver_until_stalled(
     }
     let (mut delivered_chunks, mut last_response_at) = (Vec::new(), Instant::now());
     while pending_count > 0 {
-        let responses = timeout_at(last_response_at + hedge_delay, inbox.take(pending_count))
-            .await
-            .unwrap_or_else(|_| inbox.take_now());
+        let responses = timeout_at(
+            last_response_at + hedge_delay,
+            inbox.wait_and_take(pending_count),
+        )
+        .await
+        .unwrap_or_else(|_| inbox.take_now());
         if responses.is_empty() {
-            tracing::debug!(pending_count, "timed out waiting for storage nodes to deliver chunks of a direct read");
+            tracing::debug!(
+                pending_count,
+                "timed out waiting for storage nodes to deliver chunks of a direct read"
+            );
             break;
         }
         pending_count -= responses.len();
@@ -395,7 +410,7 @@ async fn deliver_in_two_phases(
     hedge_delay: Duration,
 ) -> Option<(usize, [u8; 32])> {
     let inbox = Inbox::new();
-    let next_response = || async { inbox.take(1).await.pop() };
+    let next_response = || async { inbox.wait_and_take(1).await.pop() };
     let (link, chunk_index) = (request.link, request.chunk_index);
     let deliver_request_id = request.send(&inbox).ok()?;
     let ready_response: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;

@@ -18,7 +18,7 @@ use tenfour_types::Extent;
 /// Truncates the plaintext range to `max_bytes`, then rounds its end up to a package boundary. The
 /// result never extends past the original range. Returns the new range and the packages that cover
 /// it. Offsets are relative to the start of `extent`.
-pub(super) fn limit_to_packages(
+pub(super) fn next_encrypted_read_range(
     requested_range: Range<usize>,
     max_bytes: usize,
     extent: &Extent,
@@ -98,7 +98,7 @@ impl EncryptedPackages {
         let KeyState::Unlocked(key) = key_state else {
             return Err(ReadError::Undecryptable("no decryption key was provided"));
         };
-        self.decrypt_with(key, max_packages, buffer_pool)
+        self.decrypt_with_key(key, max_packages, buffer_pool)
             .map_err(|DecryptError| {
                 ReadError::Undecryptable(
                     "the data is damaged, or was encrypted with a different key",
@@ -106,7 +106,7 @@ impl EncryptedPackages {
             })
     }
 
-    fn decrypt_with(
+    fn decrypt_with_key(
         &mut self,
         key: &DataKey,
         max_packages: usize,
@@ -123,7 +123,7 @@ impl EncryptedPackages {
             let decryptor = self
                 .decryptor
                 .get_or_insert_with(|| key.extent_decryptor(&self.extent));
-            let plaintext_len = decryptor.open(
+            let plaintext_len = decryptor.decrypt_package(
                 self.next_package_number,
                 &package,
                 plaintext.unfilled_space(PACKAGE_PLAINTEXT_BYTES),
@@ -186,7 +186,7 @@ mod tests {
     use tenfour_encryption::stored_bytes;
     use tenfour_types::{LeaseId, MetaGroupId, StripeId};
 
-    const STRIPE: StripeId = StripeId {
+    const STRIPE_ID: StripeId = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(2),
         counter: 3,
@@ -206,7 +206,7 @@ mod tests {
         while output.len() < range.len() {
             let remaining_range = range.start + output.len()..range.end;
             let (step_range, package_range) =
-                limit_to_packages(remaining_range.clone(), max_bytes, extent);
+                next_encrypted_read_range(remaining_range.clone(), max_bytes, extent);
             assert!(
                 step_range.start == remaining_range.start
                     && (step_range.len() >= max_bytes || step_range.end == remaining_range.end)
@@ -245,8 +245,8 @@ mod tests {
             corruption_index: Option<prop::sample::Index>,
         ) {
             let (key, plaintext): (_, Vec<u8>) = (DataKey::random(), (0..size).map(|offset| (offset / 7) as u8).collect());
-            let extent = Extent { stripe: STRIPE, offset: 5, bytes: size as u32 };
-            let mut ciphertext = key.extent_encryptor(STRIPE, 5).encrypt_extent(&plaintext);
+            let extent = Extent { stripe: STRIPE_ID, offset: 5, bytes: size as u32 };
+            let mut ciphertext = key.extent_encryptor(STRIPE_ID, 5).encrypt_extent(&plaintext);
             let [a, b] = range_bounds.map(|end| end.index(size));
             let range = a.min(b)..a.max(b) + 1;
             let Some(corruption_index) = corruption_index else {
@@ -267,11 +267,11 @@ mod tests {
     fn read_fails_with_missing_or_wrong_key() {
         let key = DataKey::random();
         let extent = Extent {
-            stripe: STRIPE,
+            stripe: STRIPE_ID,
             offset: 0,
             bytes: 10,
         };
-        let ciphertext = Bytes::from(key.extent_encryptor(STRIPE, 0).encrypt_extent(&[7; 10]));
+        let ciphertext = Bytes::from(key.extent_encryptor(STRIPE_ID, 0).encrypt_extent(&[7; 10]));
         for key_state in [
             KeyState::Unencrypted,
             KeyState::Locked,

@@ -23,13 +23,13 @@ pub(super) struct MetadataPin {
 impl MetadataPin {
     /// The caller must hold a read ticket for the version. Returns `None` if the cluster's feature
     /// level is too low for pins, or the version's data was already freed.
-    pub(super) async fn acquire(gateway: &Gateway, object: &ObjectVersion) -> Option<Self> {
+    pub(super) async fn acquire(gateway: &Gateway, object_version: &ObjectVersion) -> Option<Self> {
         let (pin_sender, pin_receiver) = oneshot::channel();
         // Use a separate task, so that the pin is removed even if the caller is cancelled during
         // the commit.
         tokio::spawn(pin_until_dropped(
             gateway.clone(),
-            object.clone(),
+            object_version.clone(),
             pin_sender,
         ));
         pin_receiver.await.ok()
@@ -38,11 +38,12 @@ impl MetadataPin {
 
 async fn pin_until_dropped(
     gateway: Gateway,
-    object: ObjectVersion,
+    object_version: ObjectVersion,
     pin_sender: oneshot::Sender<MetadataPin>,
 ) {
-    let (lease, group_id) = (gateway.lease(), object.group_id);
-    let Some(pin_id) = commit_with_retry(&gateway, &lease, group_id, object.pin_command()).await
+    let (lease, group_id) = (gateway.lease(), object_version.group_id);
+    let Some(pin_command_id) =
+        commit_with_retry(&gateway, &lease, group_id, object_version.pin_command()).await
     else {
         return;
     };
@@ -51,7 +52,13 @@ async fn pin_until_dropped(
         _unpin_signal: unpin_signal,
     }));
     let _ = unpin_receiver.await;
-    commit_with_retry(&gateway, &lease, group_id, object.unpin_command(pin_id)).await;
+    commit_with_retry(
+        &gateway,
+        &lease,
+        group_id,
+        object_version.unpin_command(pin_command_id),
+    )
+    .await;
 }
 
 /// Resends a command until it gets a reply or the lease ends. Returns its id if it succeeded.
@@ -61,13 +68,13 @@ async fn commit_with_retry(
     group_id: MetaGroupId,
     command: IndexCommand,
 ) -> Option<CommandId> {
-    let _permit = gateway.shared.pin_commit_permits.acquire().await.ok()?;
+    let _permit = gateway.state.pin_commit_permits.acquire().await.ok()?;
     let command_ticket = lease.allocate_command();
     let envelope = Envelope {
         id: command_ticket.id(),
         // Pins need no authorization. Claim the highest configuration version, so that the command
         // is never rejected for a stale authorization.
-        config: ConfigVersion(u64::MAX),
+        config_version: ConfigVersion(u64::MAX),
         command,
     };
     while !lease.is_ended() {

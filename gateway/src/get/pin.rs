@@ -32,7 +32,7 @@ pub(super) struct VersionPin {
     initial_ticket: Option<ReadTicket>,
     renewal: Option<Arc<TicketRenewal>>,
     initial_generation: u64,
-    /// The generation at the last call of `take_renewed`.
+    /// The generation at the last call of `take_renewed_flag`.
     seen_generation: u64,
     last_retried_fetch_offset: Option<u64>,
 }
@@ -87,7 +87,7 @@ impl VersionPin {
 
     /// Creates a pin for another reader of part of the same range. The new pin shares this one's
     /// `renewal`, which must already have started.
-    pub(super) fn share(&self) -> Self {
+    pub(super) fn share_renewal(&self) -> Self {
         Self {
             initial_ticket: None,
             renewal: self.renewal.clone(),
@@ -102,7 +102,7 @@ impl VersionPin {
     pub(super) fn renew_or_release(
         &mut self,
         gateway: &Gateway,
-        object: &ObjectVersion,
+        object_version: &ObjectVersion,
         has_more_data: bool,
     ) {
         if let Some(ticket) = self.initial_ticket.take()
@@ -110,7 +110,7 @@ impl VersionPin {
         {
             self.renewal = Some(TicketRenewal::start(
                 gateway,
-                object,
+                object_version,
                 ticket,
                 PinnedLocation::default(),
             ));
@@ -122,7 +122,7 @@ impl VersionPin {
     pub(super) fn renew_for_handle(
         &mut self,
         gateway: &Gateway,
-        object: &ObjectVersion,
+        object_version: &ObjectVersion,
         segments: &VecDeque<Segment>,
     ) -> Option<Arc<TicketRenewal>> {
         let ticket = self.initial_ticket.take()?;
@@ -131,7 +131,12 @@ impl VersionPin {
             handle_segments: Some(BTreeMap::new()),
         };
         location.add_segments(segments);
-        Some(TicketRenewal::start(gateway, object, ticket, location))
+        Some(TicketRenewal::start(
+            gateway,
+            object_version,
+            ticket,
+            location,
+        ))
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -140,7 +145,7 @@ impl VersionPin {
     }
 
     /// Whether the ticket was renewed since the last call.
-    pub(super) fn take_renewed(&mut self) -> bool {
+    pub(super) fn take_renewed_flag(&mut self) -> bool {
         let generation = self.generation();
         std::mem::replace(&mut self.seen_generation, generation) != generation
     }
@@ -199,13 +204,17 @@ impl VersionPin {
 impl TicketRenewal {
     fn start(
         gateway: &Gateway,
-        object: &ObjectVersion,
+        object_version: &ObjectVersion,
         ticket: ReadTicket,
         location: PinnedLocation,
     ) -> Arc<Self> {
         let location = Arc::new(Mutex::new(location));
-        let renewal_future =
-            renew_while_current(gateway.clone(), object.clone(), ticket, location.clone());
+        let renewal_future = renew_while_current(
+            gateway.clone(),
+            object_version.clone(),
+            ticket,
+            location.clone(),
+        );
         Arc::new(Self {
             task: tokio::spawn(renewal_future),
             location,
@@ -221,7 +230,7 @@ impl Drop for TicketRenewal {
 
 async fn renew_while_current(
     gateway: Gateway,
-    object: ObjectVersion,
+    object_version: ObjectVersion,
     mut ticket: ReadTicket,
     location: Arc<Mutex<PinnedLocation>>,
 ) {
@@ -235,10 +244,10 @@ async fn renew_while_current(
     };
     loop {
         // The jitter spreads out the renewals of handles that were opened together.
-        let interval = gateway.shared.read_renewal_interval;
+        let interval = gateway.state.read_renewal_interval;
         sleep(interval.mul_f64(rand::random_range(0.5..1.0))).await;
         // Boxed, so that the task of an idle handle stays small.
-        match Box::pin(renew_ticket(&gateway, &object, range)).await {
+        match Box::pin(renew_ticket(&gateway, &object_version, range)).await {
             Ok(Some((new_ticket, segments))) => {
                 start_generation(&segments);
                 ticket = new_ticket;
@@ -247,14 +256,14 @@ async fn renew_while_current(
             Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }
     }
-    if is_handle && let Some(_pin) = MetadataPin::acquire(&gateway, &object).await {
+    if is_handle && let Some(_pin) = MetadataPin::acquire(&gateway, &object_version).await {
         // Look the segments up again: the data may have moved between the last renewal and the
         // version's replacement.
-        start_generation(&Box::pin(look_up_first_segments(&gateway, &object)).await);
+        start_generation(&Box::pin(look_up_first_segments(&gateway, &object_version)).await);
         drop(ticket);
         return std::future::pending().await;
     }
-    sleep(gateway.shared.replaced_read_timeout).await;
+    sleep(gateway.state.replaced_read_timeout).await;
     tracing::info!(
         "a read of an overwritten or deleted object has exceeded its time limit; the read \
          continues, but may fail if garbage collection removes the data"
@@ -266,18 +275,18 @@ async fn renew_while_current(
 /// version has already been replaced or deleted.
 async fn renew_ticket(
     gateway: &Gateway,
-    object: &ObjectVersion,
+    object_version: &ObjectVersion,
     range: Option<(u64, u64)>,
 ) -> Result<Option<(ReadTicket, Vec<Segment>)>, MetadataError> {
     let lease = gateway.lease();
-    let query = object.manifest_query(gateway.metadata().level(), range);
+    let query = object_version.manifest_query(gateway.metadata().level(), range);
     let (response, ticket) = gateway
         .single_flight
-        .query(&lease, object.group_id, query)
+        .query(&lease, object_version.group_id, query)
         .await?;
     Ok(match response.response {
         IndexResponse::Object(Some(view))
-            if view.manifest.version == object.creating_command_id =>
+            if view.manifest.version == object_version.creating_command_id =>
         {
             Some((ticket, view.segments))
         }
@@ -287,9 +296,12 @@ async fn renew_ticket(
 
 /// Looks up as many of a pinned version's first segments as one query returns. Returns an empty
 /// list on failure, in which case each reader does its own lookup.
-async fn look_up_first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
-    let query = object.segments_query((0, u64::MAX));
-    let result = gateway.metadata().query(object.group_id, query).await;
+async fn look_up_first_segments(gateway: &Gateway, object_version: &ObjectVersion) -> Vec<Segment> {
+    let query = object_version.segments_query((0, u64::MAX));
+    let result = gateway
+        .metadata()
+        .query(object_version.group_id, query)
+        .await;
     match result.map(|response| response.response) {
         Ok(IndexResponse::Segments(Some(segments))) => segments,
         _ => Vec::new(),

@@ -7,7 +7,7 @@ use super::encrypted::KeyState;
 use super::pin::{TicketRenewal, VersionPin};
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use std::sync::Arc;
 use tenfour_ops::counters::increment;
 use tenfour_ops::transfer::{BodyStream, PinnedBody};
@@ -17,42 +17,45 @@ use tokio::time::Instant;
 
 pub(super) struct PinnedObject {
     gateway: Gateway,
-    object: ObjectVersion,
+    object_version: ObjectVersion,
     key_state: KeyState,
-    memory_account: Flow,
-    renewal: Arc<TicketRenewal>,
+    memory_account: UserFlow,
+    ticket_renewal: Arc<TicketRenewal>,
 }
 
 impl PinnedObject {
     /// Returns `None` if the reader has already delivered data.
     pub(super) fn new(mut reader: ObjectReader, keeps_data_key: bool) -> Option<Self> {
         let version_pin = &mut reader.version_pin;
-        let renewal =
-            version_pin.renew_for_handle(&reader.gateway, &reader.object, &reader.segments)?;
+        let ticket_renewal = version_pin.renew_for_handle(
+            &reader.gateway,
+            &reader.object_version,
+            &reader.segments,
+        )?;
         Some(Self {
             gateway: reader.gateway,
-            object: reader.object,
+            object_version: reader.object_version,
             key_state: match reader.key_state {
                 KeyState::Unlocked(_) if !keeps_data_key => KeyState::Locked,
                 key_state => key_state,
             },
             memory_account: reader.memory_account,
-            renewal,
+            ticket_renewal,
         })
     }
 }
 
 impl PinnedBody for PinnedObject {
-    fn read(&self, range @ (start, end): (u64, u64)) -> (Box<dyn BodyStream>, TransportSet) {
-        let version_pin = VersionPin::for_handle_read(&self.renewal);
+    fn read(&self, range @ (start, end_offset): (u64, u64)) -> (Box<dyn BodyStream>, TransportSet) {
+        let version_pin = VersionPin::for_handle_read(&self.ticket_renewal);
         let mut reader = ObjectReader {
             gateway: self.gateway.clone(),
-            object: self.object.clone(),
+            object_version: self.object_version.clone(),
             segments: version_pin.cached_segments(range).unwrap_or_default(),
             are_segments_stale: false,
             delivered_offset: start,
             fetch_offset: start,
-            end_offset: end,
+            end_offset,
             key_state: self.key_state.clone(),
             memory_account: self.memory_account,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,

@@ -25,7 +25,7 @@ pub(super) fn resolve_range(
         ReadRange::Head => Ok((0, 0)),
         ReadRange::Part(number) => part_range(view, number).ok_or(ReadError::NoSuchPart),
         _ => requested_range
-            .resolve(size)
+            .to_byte_range(size)
             .ok_or(ReadError::InvalidRange { size }),
     }
 }

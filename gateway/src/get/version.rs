@@ -51,7 +51,7 @@ impl ObjectVersion {
             // version if versioning is enabled during the read.
             version: Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id)),
             range,
-            part: None,
+            part_position: None,
         }
     }
 
@@ -59,7 +59,7 @@ impl ObjectVersion {
         IndexCommand::PinVersion {
             bucket: self.bucket_id,
             key: self.key.clone(),
-            version: self.creating_command_id,
+            version_command_id: self.creating_command_id,
         }
     }
 
@@ -67,25 +67,26 @@ impl ObjectVersion {
         IndexCommand::UnpinVersion {
             bucket: self.bucket_id,
             key: self.key.clone(),
-            version: self.creating_command_id,
+            version_command_id: self.creating_command_id,
             pin_command_id,
         }
     }
 
     /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
-        let (bucket, key, version) = (self.bucket_id, self.key.clone(), self.creating_command_id);
+        let (bucket, key, creating_command_id) =
+            (self.bucket_id, self.key.clone(), self.creating_command_id);
         match self.version_id {
             None => IndexQuery::Segments {
                 bucket,
                 key,
-                version,
+                version_command_id: creating_command_id,
                 range,
             },
             Some(version_id) => IndexQuery::VersionSegments {
                 bucket,
                 key,
-                version,
+                version_command_id: creating_command_id,
                 version_id,
                 range,
             },

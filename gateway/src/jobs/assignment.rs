@@ -19,7 +19,10 @@ pub const COMMAND_GATEWAY_SUFFIX: &str = "/command";
 
 impl Gateway {
     /// Whether the group is currently assigned to this gateway.
-    pub(crate) async fn is_assigned(&self, group_id: MetaGroupId) -> Result<bool, MetadataError> {
+    pub(crate) async fn is_group_assigned(
+        &self,
+        group_id: MetaGroupId,
+    ) -> Result<bool, MetadataError> {
         Ok(self.assigned_groups().await?.contains(&group_id))
     }
 
@@ -28,7 +31,7 @@ impl Gateway {
         let metadata = self.metadata();
         let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await?
         else {
-            return Err(unexpected_response());
+            return Err(unexpected_response_error());
         };
         let (live_leases, own_lease_id) = (live_gateway_leases(&status), self.lease().id());
         let groups = metadata.index_groups().into_iter().enumerate();
@@ -36,18 +39,18 @@ impl Gateway {
             .filter(|(group_index, _)| {
                 assigned_gateway(&live_leases, *group_index) == Some(own_lease_id)
             })
-            .map(|(_, group)| group)
+            .map(|(_, group_id)| group_id)
             .collect())
     }
 }
 
-pub(crate) fn unexpected_response() -> MetadataError {
+pub(crate) fn unexpected_response_error() -> MetadataError {
     MetadataError::Rejected("unexpected response type from the metadata service".to_owned())
 }
 
 /// Returns the leases of the live gateways, sorted.
 fn live_gateway_leases(status: &ClusterStatus) -> Vec<LeaseId> {
-    let is_alive = |lease: &LeaseId| {
+    let is_live = |lease: &LeaseId| {
         let heartbeat_age = status
             .holder_silence_ms
             .get(lease)
@@ -59,7 +62,7 @@ fn live_gateway_leases(status: &ClusterStatus) -> Vec<LeaseId> {
         .gateway_leases()
         .filter(|(_, name)| !name.ends_with(COMMAND_GATEWAY_SUFFIX))
         .map(|(lease, _)| lease)
-        .filter(is_alive)
+        .filter(is_live)
         .collect();
     live_leases.sort_unstable();
     live_leases

@@ -73,18 +73,18 @@ impl Gateway {
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
         // Pass an unlimited retention, so that a manual backup expires no old ones. That is left to
         // the backup scheduler.
-        let series = SeriesStatus::read(self, Duration::MAX).await?;
-        if let Some(backup) = self.back_up_incremental(&series).await? {
+        let series_status = SeriesStatus::read(self, Duration::MAX).await?;
+        if let Some(backup) = self.back_up_incremental(&series_status).await? {
             return Ok(backup);
         }
         // Read the status again, because the incremental attempt may have used up a backup number.
-        let series = SeriesStatus::read(self, Duration::MAX).await?;
-        self.back_up_full(&series, None, &AtomicU64::default())
+        let series_status = SeriesStatus::read(self, Duration::MAX).await?;
+        self.back_up_full(&series_status, None, &AtomicU64::default())
             .await
     }
 
     /// Returns the backups that the metadata service knows of.
-    pub async fn backups(&self) -> Result<BackupCatalog, MetadataError> {
+    pub async fn list_backups(&self) -> Result<BackupCatalog, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Backups).await? {
             ClusterResponse::Backups(backups) => Ok(backups),
             _ => Err(MetadataError::Rejected(
@@ -111,14 +111,14 @@ impl Gateway {
     /// metadata replica still has those changes in its change log.
     async fn back_up_incremental(
         &self,
-        series: &SeriesStatus,
+        series_status: &SeriesStatus,
     ) -> Result<Option<BackupInfo>, BackupError> {
-        let Some((newest_backup, base_log_indexes)) = series.increment_base() else {
+        let Some((newest_backup, base_log_indexes)) = series_status.increment_base() else {
             return Ok(None);
         };
         let backup_number = self
             .allocate_backup_number(ClusterCommand::StartBackup {
-                last_known_number: series.backup_series.backups.last_started_number,
+                last_known_number: series_status.backup_series.backups.last_started_number,
             })
             .await?;
         hold::acquire(self).await?;
@@ -126,8 +126,8 @@ impl Gateway {
             return Ok(None);
         };
         let (series_id, retention) = (
-            series.backup_series.full_backups.series_id,
-            series.retention,
+            series_status.backup_series.full_backups.series_id,
+            series_status.retention,
         );
         let pending_backup = PendingBackup {
             number: backup_number,
@@ -145,24 +145,24 @@ impl Gateway {
     }
 
     /// Takes a full backup, at no more than `max_bytes_per_second` if that is set. Stores the
-    /// backup's number in `started_number` as soon as it is allocated.
+    /// backup's number in `backup_number_out` as soon as it is allocated.
     async fn back_up_full(
         &self,
-        series: &SeriesStatus,
+        series_status: &SeriesStatus,
         max_bytes_per_second: Option<u64>,
-        started_number: &AtomicU64,
+        backup_number_out: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
         let (last_started_number, retention) = (
-            series.backup_series.backups.last_started_number,
-            series.retention,
+            series_status.backup_series.backups.last_started_number,
+            series_status.retention,
         );
-        if !series.supports_increments {
+        if !series_status.supports_increments {
             let backup_number = self
                 .allocate_backup_number(ClusterCommand::StartBackup {
                     last_known_number: last_started_number,
                 })
                 .await?;
-            started_number.store(backup_number, Ordering::Relaxed);
+            backup_number_out.store(backup_number, Ordering::Relaxed);
             hold::acquire(self).await?;
             let pending_backup = PendingBackup {
                 number: backup_number,
@@ -188,9 +188,9 @@ impl Gateway {
                 last_known_number: last_started_number,
             })
             .await?;
-        started_number.store(backup_number, Ordering::Relaxed);
+        backup_number_out.store(backup_number, Ordering::Relaxed);
         hold::acquire(self).await?;
-        let series_id = match series.backup_series.full_backups.series_id {
+        let series_id = match series_status.backup_series.full_backups.series_id {
             0 => rand::random_range(1..=u128::MAX),
             series_id => series_id,
         };
@@ -221,7 +221,7 @@ impl Gateway {
         max_bytes_per_second: Option<u64>,
     ) -> Result<BackupInfo, BackupError> {
         let PendingBackup {
-            number,
+            number: backup_number,
             series_id,
             base_number,
             lost_disks,
@@ -233,10 +233,10 @@ impl Gateway {
         let mut writer = BackupWriter {
             gateway: self,
             sealer: Arc::new(ChunkSealer::new(
-                &self.shared.cluster_key,
-                self.shared.cluster_id,
+                &self.state.cluster_key,
+                self.state.cluster_id,
             )),
-            backup_number: number,
+            backup_number,
             shape: self.metadata().map().shape(),
             next_chunk_number: 1,
             max_bytes_per_second,
@@ -250,15 +250,15 @@ impl Gateway {
             snapshots.push(writer.write_snapshot(export).await?);
         }
         let catalogue = Catalogue {
-            cluster: self.shared.cluster_id,
-            number,
+            cluster: self.state.cluster_id,
+            number: backup_number,
             created_ms: taken_at_ms,
             snapshots,
         };
         let backup = BackupInfo {
-            number,
+            number: backup_number,
             taken_ms: taken_at_ms,
-            bytes: catalogue.bytes(),
+            bytes: catalogue.total_bytes(),
             applied_indexes: catalogue
                 .snapshots
                 .iter()
@@ -273,13 +273,13 @@ impl Gateway {
                 },
             )
         } else {
-            let keep_from_ms = taken_at_ms
+            let retention_start_ms = taken_at_ms
                 .saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
             let finished_backup = FinishedBackup {
                 backup: backup.clone(),
                 series_id,
                 lost_disks,
-                retention_start_ms: keep_from_ms,
+                retention_start_ms,
             };
             let stored_backup = Backup {
                 catalogue,
@@ -293,14 +293,14 @@ impl Gateway {
             )
         };
         writer
-            .write_chunk(chunk_stripe_id(number, 0), catalogue_bytes)
+            .write_chunk(chunk_stripe_id(backup_number, 0), catalogue_bytes)
             .await?;
         // 2. Record the backup in metadata group 0, which holds the cluster-wide state. The backup
         //    is already restorable, so a crash here leaves a valid backup that `tenfour status`
         //    does not show.
         self.metadata().cluster_command(finish_command).await??;
         tracing::info!(
-            number,
+            number = backup_number,
             base = base_number,
             bytes = backup.bytes,
             "backed up the metadata"
@@ -359,15 +359,15 @@ impl BackupWriter<'_> {
             chunk_count: 0,
             bytes: 0,
         };
-        let (mut buffer, chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
+        let (mut buffer, max_chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
         loop {
             let exported_data = export.next_chunk().await?;
             let is_snapshot_exhausted = exported_data.is_none();
             let exported_data = exported_data.unwrap_or_default();
             snapshot.bytes += exported_data.len() as u64;
             buffer.extend_from_slice(&exported_data);
-            while buffer.len() >= chunk_bytes || (is_snapshot_exhausted && !buffer.is_empty()) {
-                let remaining_data = buffer.split_off(buffer.len().min(chunk_bytes));
+            while buffer.len() >= max_chunk_bytes || (is_snapshot_exhausted && !buffer.is_empty()) {
+                let remaining_data = buffer.split_off(buffer.len().min(max_chunk_bytes));
                 let plaintext = std::mem::replace(&mut buffer, remaining_data);
                 let min_write_duration = self.max_bytes_per_second.map(|rate_limit| {
                     Duration::from_secs_f64(plaintext.len() as f64 / rate_limit.max(1) as f64)
@@ -390,17 +390,21 @@ impl BackupWriter<'_> {
     }
 
     /// Encrypts one chunk, and stores it durably.
-    async fn write_chunk(&self, chunk_id: StripeId, plaintext: Vec<u8>) -> Result<(), BackupError> {
-        let stripe_id = stripe_id_with_shape(chunk_id, self.shape);
+    async fn write_chunk(
+        &self,
+        base_stripe_id: StripeId,
+        plaintext: Vec<u8>,
+    ) -> Result<(), BackupError> {
+        let stripe_id = stripe_id_with_shape(base_stripe_id, self.shape);
         let sealer = Arc::clone(&self.sealer);
         let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe_id, &plaintext));
         let ciphertext = seal_task.await.map_err(|error| store_error(&error))??;
-        let gateway_state = &*self.gateway.shared;
+        let gateway_state = &*self.gateway.state;
         let geometry =
             StripeGeometry::with_shape(ciphertext.len(), self.shape).ok_or(SealError::TooLong)?;
         let buffers = gateway_state
             .memory
-            .take(&buffer_sizes(geometry))
+            .take_for_gateway(&buffer_sizes(geometry))
             .await
             .map_err(|error| store_error(&error))?;
         let mut builder = StripeBuilder::new(buffers, geometry).ok_or_else(|| {

@@ -7,7 +7,7 @@
 //! already encrypted.
 
 use crate::gateway::Gateway;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::put::DurableData;
 use std::time::Duration;
 use tenfour_kms::EncryptionRequest;
@@ -86,7 +86,7 @@ impl Gateway {
             let page =
                 listing::list_versions(self, access_request, &page_request, list_marker.clone())
                     .await?;
-            let is_last_page = !page.is_truncated || page.entries.is_empty();
+            let is_last_page = !page.has_more || page.entries.is_empty();
             for entry in page.entries {
                 let VersionListEntry::Version(entry) = entry else {
                     continue;
@@ -101,10 +101,10 @@ impl Gateway {
                 if entry.attributes.is_marker {
                     continue;
                 }
-                let outcome = self
+                let encrypt_result = self
                     .encrypt_with_retries(access_request, &encryption_request, &entry)
                     .await;
-                match outcome {
+                match encrypt_result {
                     Ok(true) => {
                         progress.encrypted_versions += 1;
                         progress.encrypted_bytes += entry.size;
@@ -112,7 +112,7 @@ impl Gateway {
                     Ok(false) => progress.skipped_versions += 1,
                     Err(_) => progress.failed_versions += 1,
                 }
-                on_progress(&progress, &entry, outcome.err());
+                on_progress(&progress, &entry, encrypt_result.err());
                 if let Some(bytes_per_second) =
                     scope.max_bytes_per_second.filter(|limit| *limit > 0)
                 {
@@ -142,19 +142,19 @@ impl Gateway {
         if entry.attributes.encryption.is_some() {
             return Ok(false);
         }
-        let (mut attempt, mut backoff) = (1, FIRST_BACKOFF.scaled());
+        let (mut attempt_number, mut backoff) = (1, FIRST_BACKOFF.scaled());
         loop {
             match self
                 .encrypt_version(access_request, encryption_request, entry)
                 .await
             {
                 Err(error) if is_replaced_or_deleted(&error) => return Ok(false),
-                Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {
+                Err(error) if error.is_retryable() && attempt_number < ATTEMPTS_MAX => {
                     sleep(backoff).await;
                 }
                 outcome => return outcome,
             }
-            (attempt, backoff) = (attempt + 1, backoff * 2);
+            (attempt_number, backoff) = (attempt_number + 1, backoff * 2);
         }
     }
 
@@ -164,8 +164,8 @@ impl Gateway {
         encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
-        let key =
-            ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
+        let key = ObjectKey::new(&entry.key)
+            .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
         let version_id = entry.attributes.id;
         let version = if version_id.is_null() {
             VersionRef::Null
@@ -184,7 +184,7 @@ impl Gateway {
         // The commit carries the metadata rows of all new stripes, and must fit into one Raft
         // entry. That limits the object's size.
         if object_metadata.manifest.size > PUT_BYTES_MAX {
-            return Err(OpError::Invalid(
+            return Err(OpError::InvalidRequest(
                 "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
             ));
         }
@@ -192,16 +192,17 @@ impl Gateway {
         // Size and checksums of each part. Each part is written separately, because the metadata
         // records the data's locations per part.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
-        let (mut part_number_marker, mut has_more) = (0, object_metadata.part_count.is_some());
-        if !has_more {
+        let (mut part_number_marker, mut has_more_parts) =
+            (0, object_metadata.part_count.is_some());
+        if !has_more_parts {
             parts.push((
                 object_metadata.manifest.size,
                 object_metadata.manifest.checksums.clone(),
             ));
         }
-        while has_more {
+        while has_more_parts {
             let source_version = (plaintext_command_id, object_metadata.attributes.id);
-            let page = reading::list_parts(
+            let part_page = reading::list_parts(
                 self,
                 access_request,
                 &key,
@@ -210,14 +211,16 @@ impl Gateway {
                 LIST_KEYS_MAX as u32,
             )
             .await?;
-            (part_number_marker, has_more) = (
-                page.parts
+            (part_number_marker, has_more_parts) = (
+                part_page
+                    .parts
                     .last()
                     .map_or(part_number_marker, |part| part.number),
-                page.has_more,
+                part_page.has_more,
             );
             parts.extend(
-                page.parts
+                part_page
+                    .parts
                     .into_iter()
                     .map(|part| (part.size, part.checksums)),
             );
@@ -231,8 +234,8 @@ impl Gateway {
             .ok_or_else(|| OpError::unexpected_response("a data key request"))?;
         let authorizer = write_encryption.wrap_authorizer(access_request);
         let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
-        let bucket_id = authorization.bucket.id;
-        let group = self.metadata().group_of(bucket_id, &key);
+        let bucket = authorization.bucket.id;
+        let group_id = self.metadata().group_of(bucket, &key);
         let (mut written_data, mut offset) = (DurableData::default(), 0);
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
             let range = ReadRange::From(offset, Some(offset + size));
@@ -248,14 +251,14 @@ impl Gateway {
                 size,
                 checksums.iter().map(|checksum| checksum.kind).collect(),
             );
-            let outcome = self
+            let write_result = self
                 .write_stripes(
-                    group,
-                    Flow::default(),
-                    &mut write_encryption.attach_key(&mut relay),
+                    group_id,
+                    UserFlow::default(),
+                    &mut write_encryption.attach_data_key(&mut relay),
                 )
                 .await;
-            let (summary, part_data) = outcome.map_err(|error| relay.root_cause(error))?;
+            let (summary, part_data) = write_result.map_err(|error| relay.root_cause(error))?;
             // Verify the checksums before committing: the commit frees the plaintext, after which
             // the encrypted data is the only copy.
             if summary.checksums != checksums {
@@ -266,18 +269,18 @@ impl Gateway {
 
         let DurableData {
             stripe_tickets,
-            rows: stripes,
+            stripe_rows,
             extents,
             ..
         } = written_data;
         let encrypted_copy = EncryptedCopy {
-            source: plaintext_command_id,
+            source_manifest_version: plaintext_command_id,
             encryption: encryption.clone(),
             extents,
-            stripes,
+            stripes: stripe_rows,
         };
         let make_command = |_: &AuthorizedBucket, _| IndexCommand::Encrypt {
-            bucket: bucket_id,
+            bucket,
             key: key.clone(),
             version,
             copy: encrypted_copy.clone(),
@@ -286,7 +289,7 @@ impl Gateway {
             &authorizer,
             authorization,
             &key,
-            Some(bucket_id),
+            Some(bucket),
             stripe_tickets,
             make_command,
         )

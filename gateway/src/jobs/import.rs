@@ -46,14 +46,14 @@ impl Gateway {
         &self,
         tasks: &mut BTreeMap<BucketId, (Arc<ImportSettings>, ImportTask)>,
     ) {
-        let buckets = self
+        let importing_buckets = self
             .metadata()
             .config()
             .buckets_with_document(IMPORT_DOCUMENT);
-        tasks.retain(|bucket_id, _| buckets.contains_key(bucket_id));
-        for import in buckets
+        tasks.retain(|bucket_id, _| importing_buckets.contains_key(bucket_id));
+        for import in importing_buckets
             .keys()
-            .filter_map(|bucket_id| self.import(*bucket_id))
+            .filter_map(|bucket_id| self.import_for_bucket(*bucket_id))
         {
             let (bucket_id, settings) = (import.bucket.id, import.settings.clone());
             if tasks
@@ -118,8 +118,8 @@ impl Gateway {
     async fn wait_for_assignment(&self, bucket_id: BucketId, should_be_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();
-            if let Some(&group) = groups.get(bucket_id.0 as usize % groups.len().max(1))
-                && self.is_assigned(group).await == Ok(should_be_assigned)
+            if let Some(&group_id) = groups.get(bucket_id.0 as usize % groups.len().max(1))
+                && self.is_group_assigned(group_id).await == Ok(should_be_assigned)
             {
                 return;
             }

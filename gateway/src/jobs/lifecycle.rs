@@ -13,7 +13,7 @@ mod removal;
 mod round;
 
 use crate::gateway::Gateway;
-use crate::jobs::assignment::unexpected_response;
+use crate::jobs::assignment::unexpected_response_error;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use removal::BucketWithRules;
@@ -57,7 +57,7 @@ impl Gateway {
     pub fn start_lifecycle(&self) -> LifecycleTask {
         let scanner = LifecycleScanner {
             gateway: self.clone(),
-            day_length: self.shared.lifecycle_day_length,
+            day_length: self.state.lifecycle_day_length,
             rules_cache: LifecycleRulesCache::default(),
             scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
         };
@@ -87,12 +87,12 @@ struct LifecycleScanner {
 
 impl LifecycleScanner {
     async fn run(&self) {
-        let (mut started_groups, mut group_tasks) = (Vec::new(), FuturesUnordered::new());
+        let (mut started_group_ids, mut group_tasks) = (Vec::new(), FuturesUnordered::new());
         loop {
-            for group in self.gateway.metadata().index_groups() {
-                if !started_groups.contains(&group) {
-                    started_groups.push(group);
-                    group_tasks.push(self.run_daily_scans(group));
+            for group_id in self.gateway.metadata().index_groups() {
+                if !started_group_ids.contains(&group_id) {
+                    started_group_ids.push(group_id);
+                    group_tasks.push(self.run_daily_scans(group_id));
                 }
             }
             // Check periodically for new metadata groups, which are created when a group is split.
@@ -103,7 +103,7 @@ impl LifecycleScanner {
         }
     }
 
-    async fn run_daily_scans(&self, group: MetaGroupId) {
+    async fn run_daily_scans(&self, group_id: MetaGroupId) {
         let mut stall_detector = StallDetector::default();
         loop {
             sleep(
@@ -114,14 +114,14 @@ impl LifecycleScanner {
             if self.next_bucket_with_rules(BucketId(0)).is_none() {
                 continue;
             }
-            match self.scan_if_due(group, &mut stall_detector).await {
+            match self.scan_if_due(group_id, &mut stall_detector).await {
                 Ok(()) => {}
                 Err(ScanError::TakenOver) => {
-                    tracing::debug!(%group, "another gateway has taken over the lifecycle scan");
+                    tracing::debug!(group = %group_id, "another gateway has taken over the lifecycle scan");
                 }
                 Err(error) => {
                     tracing::warn!(
-                        %group,
+                        group = %group_id,
                         %error,
                         "lifecycle scan failed; a later scan will remove the expired objects"
                     );
@@ -134,14 +134,14 @@ impl LifecycleScanner {
     /// assigned to another gateway, unless that gateway's scan has stalled.
     async fn scan_if_due(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         stall_detector: &mut StallDetector,
     ) -> Result<(), ScanError> {
         // The semaphore is closed only at shutdown.
         let Ok(_permit) = self.scan_permits.acquire().await else {
             return Ok(());
         };
-        let cluster_now_ms = self.read_cluster_time_ms(group).await?;
+        let cluster_now_ms = self.read_cluster_time_ms(group_id).await?;
         // If the local clock has passed midnight but cluster time has not, refresh cluster time for
         // the next poll. The local clock only triggers this refresh; it never decides what expires.
         if cluster_now_ms < round_down_to_midnight(tenfour_ops::now_ms(), self.day_length) {
@@ -151,13 +151,13 @@ impl LifecycleScanner {
             return Ok(());
         }
         let (saved_progress, midnight_ms) = (
-            self.read_progress(group).await?,
+            self.read_progress(group_id).await?,
             round_down_to_midnight(cluster_now_ms, self.day_length),
         );
         if saved_progress.is_done && saved_progress.midnight_ms >= midnight_ms {
             return Ok(());
         }
-        let is_assigned = self.gateway.is_assigned(group).await?;
+        let is_assigned = self.gateway.is_group_assigned(group_id).await?;
         if !is_assigned
             && !stall_detector.is_stalled(&saved_progress, Instant::now(), self.takeover_timeout())
         {
@@ -172,7 +172,7 @@ impl LifecycleScanner {
         } else {
             saved_progress
         };
-        DailyScan::new(self, group, is_assigned, cluster_now_ms, progress)
+        DailyScan::new(self, group_id, is_assigned, cluster_now_ms, progress)
             .run()
             .await
     }
@@ -194,43 +194,43 @@ impl LifecycleScanner {
                 .settings
                 .get(bucket_id)
                 .filter(|settings| !settings.documents.contains_key(IMPORT_DOCUMENT))?;
-            let rules = self.rules_cache.get(*bucket_id, settings)?;
-            let has_enabled_rule = rules.rules.iter().any(|rule| rule.is_enabled);
+            let lifecycle_config = self.rules_cache.get_or_parse(*bucket_id, settings)?;
+            let has_enabled_rule = lifecycle_config.rules.iter().any(|rule| rule.is_enabled);
             let bucket = has_enabled_rule.then(|| config.bucket_by_id(*bucket_id))??;
             Some(BucketWithRules {
                 bucket: bucket.clone(),
                 settings: settings.clone(),
-                rules,
+                lifecycle_config,
             })
         })
     }
 
-    async fn read_cluster_time_ms(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
+    async fn read_cluster_time_ms(&self, group_id: MetaGroupId) -> Result<u64, MetadataError> {
         match self
             .gateway
             .metadata()
-            .query(group, IndexQuery::Time)
+            .query(group_id, IndexQuery::Time)
             .await?
             .response
         {
             IndexResponse::Time(now_ms) => Ok(now_ms),
-            _ => Err(unexpected_response()),
+            _ => Err(unexpected_response_error()),
         }
     }
 
     async fn read_progress(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
     ) -> Result<LifecycleScanProgress, MetadataError> {
         match self
             .gateway
             .metadata()
-            .query(group, IndexQuery::Lifecycle)
+            .query(group_id, IndexQuery::Lifecycle)
             .await?
             .response
         {
             IndexResponse::Lifecycle(progress) => Ok(progress),
-            _ => Err(unexpected_response()),
+            _ => Err(unexpected_response_error()),
         }
     }
 }
@@ -276,7 +276,7 @@ mod tests {
             ..LifecycleScanProgress::default()
         };
         let advanced_progress = LifecycleScanProgress {
-            rows: 7,
+            scanned_count: 7,
             ..initial_progress.clone()
         };
         for (progress, seconds, is_stalled) in [

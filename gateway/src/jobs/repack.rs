@@ -14,7 +14,7 @@
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
-use crate::jobs::assignment::unexpected_response;
+use crate::jobs::assignment::unexpected_response_error;
 use crate::pack::{PackHandle, PackedObject, SMALL_BYTES_MAX, SmallObject, fills_stripe};
 use futures::StreamExt as _;
 use futures::future::join_all;
@@ -96,19 +96,19 @@ impl Gateway {
     /// Starts daily repacking of the metadata groups assigned to this gateway. `backup_interval` is
     /// the interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> RepackTask {
-        let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day_length);
+        let (gateway, day_length) = (self.clone(), self.state.lifecycle_day_length);
         RepackTask(tokio::spawn(async move {
             let mut delay = day_length / START_DELAY_DAY_DIVISOR;
             loop {
                 sleep(delay).await;
                 delay = day_length;
-                for group in gateway.metadata().index_groups() {
+                for group_id in gateway.metadata().index_groups() {
                     if let Err(error) = gateway
-                        .repack_if_allowed(group, !backup_interval.is_zero())
+                        .repack_if_allowed(group_id, !backup_interval.is_zero())
                         .await
                     {
                         tracing::warn!(
-                            %group,
+                            group = %group_id,
                             %error,
                             "failed to repack small objects into full stripes; will retry"
                         );
@@ -126,39 +126,41 @@ impl Gateway {
     /// for objects that no client has changed.
     pub(super) async fn may_move_objects(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         has_automatic_backups: bool,
     ) -> Result<bool, MetadataError> {
-        Ok(self.is_assigned(group).await?
-            && (has_automatic_backups || self.backups().await?.newest().is_none()))
+        Ok(self.is_group_assigned(group_id).await?
+            && (has_automatic_backups || self.list_backups().await?.newest().is_none()))
     }
 
     /// Repacks the metadata group if the feature level supports repacking and `may_move_objects`
     /// allows it.
     async fn repack_if_allowed(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
         if self.metadata().level() >= REPACKING_LEVEL
-            && self.may_move_objects(group, has_automatic_backups).await?
+            && self
+                .may_move_objects(group_id, has_automatic_backups)
+                .await?
         {
-            let moved_count = self.repack(group).await?;
-            tracing::debug!(%group, moved = moved_count, "repacked small objects");
+            let moved_count = self.repack_group(group_id).await?;
+            tracing::debug!(group = %group_id, moved = moved_count, "repacked small objects");
         }
         Ok(())
     }
 
     /// Repacks a metadata group's eligible small objects. Leftover objects that do not fill a
     /// stripe stay in place. Returns the number of objects moved.
-    pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
+    pub async fn repack_group(&self, group_id: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches_by_size_class: BTreeMap<u32, Vec<RepackCandidate>> = BTreeMap::new();
         let (mut page_marker, mut moved_count) = (None, 0);
         loop {
             let started_at = Instant::now();
             if self.is_nearly_full(MIN_FREE_DIVISOR).await? {
                 tracing::warn!(
-                    %group,
+                    group = %group_id,
                     moved = moved_count,
                     "repacking of small objects into full stripes is paused while the disks are \
                      nearly full"
@@ -171,13 +173,13 @@ impl Gateway {
                 bytes_max: SMALL_BYTES_MAX as u32,
             };
             let IndexResponse::Repackable(page) =
-                self.metadata().query(group, query).await?.response
+                self.metadata().query(group_id, query).await?.response
             else {
-                return Err(unexpected_response());
+                return Err(unexpected_response_error());
             };
             let RepackPage {
                 candidates,
-                after: next_page_marker,
+                next_cursor: next_page_marker,
             } = page;
             for candidate in candidates {
                 // Batch objects whose sizes round up to the same power of two, so that no object is
@@ -191,7 +193,7 @@ impl Gateway {
                         .iter()
                         .map(|candidate| candidate.extent.bytes as usize),
                 ) {
-                    moved_count += self.repack_batch(group, batch).await;
+                    moved_count += self.repack_batch(group_id, batch).await;
                 }
             }
             if next_page_marker.is_none() {
@@ -207,13 +209,13 @@ impl Gateway {
     pub(super) async fn is_nearly_full(&self, free_divisor: u64) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
             ClusterResponse::Status(status) => Ok(is_nearly_full(&status, free_divisor)),
-            _ => Err(unexpected_response()),
+            _ => Err(unexpected_response_error()),
         }
     }
 
     /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
     /// are skipped. If the remaining objects no longer fill a stripe, they stay in `batch`.
-    async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
+    async fn repack_batch(&self, group_id: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
         let reads = std::mem::take(batch)
             .into_iter()
             .map(|candidate| async move {
@@ -235,7 +237,7 @@ impl Gateway {
             *batch = candidates;
             return 0;
         }
-        let pack_handles = self.packer.enqueue_together(group, small_objects);
+        let pack_handles = self.packer.enqueue_together(group_id, small_objects);
         let commits =
             candidates
                 .into_iter()
@@ -268,7 +270,7 @@ impl Gateway {
             .await?;
         let data_key = match opened_object.attributes.encryption.as_deref() {
             Some(encryption) => Some(
-                self.shared
+                self.state
                     .key_manager
                     .unwrap_data_key(&self.metadata().config(), encryption, None)
                     .await?,
@@ -308,21 +310,21 @@ impl Gateway {
         pack_handle: PackHandle,
     ) -> Result<(), RepackError> {
         let PackedObject {
-            stripe_ticket: ticket,
-            stripe_row: row,
+            stripe_ticket,
+            stripe_row,
             extent,
             batch: _batch,
             ..
-        } = pack_handle.wait().await?;
+        } = pack_handle.wait_until_durable().await?;
         let authorizer = InternalAccess(candidate.bucket);
         let authorization = self.authorize(&authorizer).await?;
         let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: candidate.key.clone(),
             version: version_ref_of(candidate),
-            from: vec![candidate.extent],
+            old_extents: vec![candidate.extent],
             new_extents: vec![extent],
-            stripes: vec![row.clone()],
+            stripes: vec![stripe_row.clone()],
         };
         let expected_bucket_id = Some(candidate.bucket);
         self.commit_with_stripes(
@@ -330,7 +332,7 @@ impl Gateway {
             authorization,
             &candidate.key,
             expected_bucket_id,
-            vec![ticket],
+            vec![stripe_ticket],
             make_command,
         )
         .await?;
@@ -340,8 +342,8 @@ impl Gateway {
 }
 
 fn is_nearly_full(status: &ClusterStatus, free_divisor: u64) -> bool {
-    let statuses = status.disks.values().flatten();
-    let writable_disks = statuses.filter(|disk_status| {
+    let disk_statuses = status.disks.values().flatten();
+    let writable_disks = disk_statuses.filter(|disk_status| {
         disk_status.healthy && status.map.accepts_substitute_shards(disk_status.disk)
     });
     let (used_bytes, capacity_bytes) =
@@ -416,12 +418,12 @@ mod tests {
 
     #[test]
     fn repacking_stops_when_at_most_a_sixteenth_is_free() {
-        let (node_id, disk_id) = (NodeId(1), DiskId(1));
+        let (node, disk_id) = (NodeId(1), DiskId(1));
         let is_nearly_full_at = |used_bytes, healthy| {
             let mut map = ClusterMap::default();
             let state = NodeState::Up;
             map.nodes.insert(
-                node_id,
+                node,
                 Node {
                     endpoints: Vec::new(),
                     rack: String::new(),
@@ -431,13 +433,13 @@ mod tests {
             map.disks.insert(
                 disk_id,
                 Disk {
-                    node: node_id,
+                    node,
                     weight: 1,
                     state: DiskState::Up,
                 },
             );
             let (disk, capacity_bytes) = (disk_id, 1600);
-            let status = DiskStatus {
+            let disk_status = DiskStatus {
                 disk,
                 healthy,
                 shards: 0,
@@ -445,7 +447,7 @@ mod tests {
                 capacity_bytes,
                 flushes: 0,
             };
-            let (map, disks) = (Arc::new(map), [(node_id, vec![status])].into());
+            let (map, disks) = (Arc::new(map), [(node, vec![disk_status])].into());
             is_nearly_full(
                 &ClusterStatus {
                     map,

@@ -3,7 +3,7 @@
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use tenfour_metadata_client::{Metadata, MetadataError};
-use tenfour_remote::replication::{self, AbortOnDrop, Host};
+use tenfour_remote::replication::{self, AbortOnDrop, ReplicationHost};
 use tenfour_types::{LeaseId, MetaGroupId};
 
 impl Gateway {
@@ -14,7 +14,7 @@ impl Gateway {
 }
 
 #[async_trait::async_trait]
-impl Host for Gateway {
+impl ReplicationHost for Gateway {
     fn metadata(&self) -> &Metadata {
         Gateway::metadata(self)
     }

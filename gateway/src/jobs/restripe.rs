@@ -11,10 +11,10 @@
 //! SSE-C objects are not restriped. Ciphertext is bound to its stripe, and the gateway lacks the
 //! key to re-encrypt it.
 
-use super::assignment::unexpected_response;
+use super::assignment::unexpected_response_error;
 use super::repack::InternalAccess;
 use crate::gateway::Gateway;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::pack::SMALL_BYTES_MAX;
 use crate::put::DurableData;
 use futures::StreamExt as _;
@@ -29,8 +29,8 @@ use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResp
 use tenfour_ops::OpError;
 use tenfour_ops::copy::RelaySource;
 use tenfour_ops::transfer::{
-    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, ReadError, ReadRange, Source,
-    SourceError,
+    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, ObjectSource, ReadError,
+    ReadRange, SourceError,
 };
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::limits::LIST_KEYS_MAX;
@@ -127,13 +127,13 @@ impl Gateway {
                 if shape == Shape::FULL {
                     continue;
                 }
-                for group in gateway.metadata().index_groups() {
-                    let next_pass_at = next_pass_times.entry((group, shape)).or_default();
+                for group_id in gateway.metadata().index_groups() {
+                    let next_pass_at = next_pass_times.entry((group_id, shape)).or_default();
                     let result = gateway
-                        .restripe_if_due(group, shape, next_pass_at, !backup_interval.is_zero())
+                        .restripe_if_due(group_id, shape, next_pass_at, !backup_interval.is_zero())
                         .await;
                     if let Err(error) = result {
-                        tracing::warn!(%group, %error, "failed to rewrite objects in the cluster's current stripe shape \
+                        tracing::warn!(group = %group_id, %error, "failed to rewrite objects in the cluster's current stripe shape \
                              (restriping); will retry");
                     }
                 }
@@ -146,54 +146,56 @@ impl Gateway {
     /// finish counting its stripes by shape.
     async fn restripe_if_due(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         shape: Shape,
         next_pass_at: &mut Option<Instant>,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
-        let shape_counts = match self.query_shape_counts(group).await? {
+        let shape_counts = match self.query_shape_counts(group_id).await? {
             Some(counts) if next_pass_at.is_some() => counts,
-            _ => self.finish_counting_shapes(group).await?,
+            _ => self.finish_counting_shapes(group_id).await?,
         };
         let is_due = *next_pass_at.get_or_insert_with(Instant::now) <= Instant::now();
         if !is_due
             || shape_counts.count_wider_than(shape) == 0
-            || !self.may_move_objects(group, has_automatic_backups).await?
+            || !self
+                .may_move_objects(group_id, has_automatic_backups)
+                .await?
         {
             return Ok(());
         }
-        let pass_result = self.restripe(group).await?;
+        let pass_result = self.restripe_group(group_id).await?;
         if pass_result.is_complete {
             let RestripePassResult {
-                restriped_versions: restriped,
-                failed_versions: failed,
+                restriped_versions,
+                failed_versions,
                 skipped_sse_c_versions: skipped_sse_c,
                 ..
             } = pass_result;
-            tracing::info!(%group, %shape, restriped, failed, sse_c = skipped_sse_c, "finished a pass that rewrites a metadata group's objects in the current stripe \
+            tracing::info!(group = %group_id, %shape, restriped = restriped_versions, failed = failed_versions, sse_c = skipped_sse_c, "finished a pass that rewrites a metadata group's objects in the current stripe \
                  shape (restriping)");
-            let day_divisor = if restriped + failed > 0 {
+            let day_divisor = if restriped_versions + failed_versions > 0 {
                 RETRY_DAY_DIVISOR
             } else {
                 1
             };
-            *next_pass_at = Some(Instant::now() + self.shared.lifecycle_day_length / day_divisor);
+            *next_pass_at = Some(Instant::now() + self.state.lifecycle_day_length / day_divisor);
         }
         Ok(())
     }
 
     async fn query_shape_counts(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
     ) -> Result<Option<ShapeCounts>, MetadataError> {
         match self
             .metadata()
-            .query(group, IndexQuery::Shapes)
+            .query(group_id, IndexQuery::Shapes)
             .await?
             .response
         {
             IndexResponse::Shapes(counts) => Ok(counts),
-            _ => Err(unexpected_response()),
+            _ => Err(unexpected_response_error()),
         }
     }
 
@@ -204,23 +206,24 @@ impl Gateway {
     /// stored counts.
     async fn finish_counting_shapes(
         &self,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
     ) -> Result<ShapeCounts, MetadataError> {
         loop {
-            let (started_at, counts) = (Instant::now(), self.query_shape_counts(group).await?);
+            let (started_at, shape_counts) =
+                (Instant::now(), self.query_shape_counts(group_id).await?);
             let envelope = Envelope {
                 id: CommandId {
                     lease: LeaseId(0),
                     sequence: 0,
                 },
-                config: ConfigVersion(u64::MAX),
+                config_version: ConfigVersion(u64::MAX),
                 command: IndexCommand::CountShapes {
                     limit: STRIPES_PER_COUNT_COMMAND,
                 },
             };
-            let reply = self.metadata().commit(group, envelope).await?;
+            let reply = self.metadata().commit(group_id, envelope).await?;
             reply.map_err(|rejection| MetadataError::Rejected(rejection.to_string()))?;
-            match counts {
+            match shape_counts {
                 Some(counts) => return Ok(counts),
                 None => sleep(started_at.elapsed()).await,
             }
@@ -229,19 +232,22 @@ impl Gateway {
 
     /// Copies a metadata group's objects into new stripes if their stripes are wider than the
     /// cluster's shape.
-    pub async fn restripe(&self, group: MetaGroupId) -> Result<RestripePassResult, MetadataError> {
+    pub async fn restripe_group(
+        &self,
+        group_id: MetaGroupId,
+    ) -> Result<RestripePassResult, MetadataError> {
         let (shape, mut pass_result) =
             (self.metadata().map().shape(), RestripePassResult::default());
         let config = self.metadata().refresh_config().await?;
         let bucket_ids: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
-        for bucket_id in bucket_ids {
+        for bucket in bucket_ids {
             let (mut list_marker, mut has_more) = (None, true);
             while has_more {
                 if !self.may_restripe_to(shape).await? {
                     return Ok(pass_result);
                 }
                 let request = VersionsRequest {
-                    bucket: bucket_id,
+                    bucket,
                     prefix: String::new(),
                     delimiter: None,
                     after: list_marker.take(),
@@ -250,9 +256,9 @@ impl Gateway {
                 };
                 let query = IndexQuery::Versions(request);
                 let IndexResponse::Versions(page) =
-                    self.metadata().query(group, query).await?.response
+                    self.metadata().query(group_id, query).await?.response
                 else {
-                    return Err(unexpected_response());
+                    return Err(unexpected_response_error());
                 };
                 let mut entries = Vec::new();
                 for entry in page.entries {
@@ -262,18 +268,18 @@ impl Gateway {
                         entries.push(entry);
                     }
                 }
-                has_more = page.is_truncated && list_marker.is_some();
+                has_more = page.has_more && list_marker.is_some();
                 let (small_entries, large_entries): (Vec<_>, Vec<_>) = entries
                     .into_iter()
                     .filter(|entry| entry.size > 0)
                     .partition(|entry| entry.size <= SMALL_BYTES_MAX as u64);
-                self.restripe_batch(bucket_id, small_entries, shape, &mut pass_result)
+                self.restripe_batch(bucket, small_entries, shape, &mut pass_result)
                     .await;
                 for entry in large_entries {
                     if !self.may_restripe_to(shape).await? {
                         return Ok(pass_result);
                     }
-                    self.restripe_batch(bucket_id, vec![entry], shape, &mut pass_result)
+                    self.restripe_batch(bucket, vec![entry], shape, &mut pass_result)
                         .await;
                 }
             }
@@ -322,15 +328,15 @@ impl Gateway {
 
     async fn restripe_version(
         &self,
-        bucket_id: BucketId,
+        bucket: BucketId,
         entry: &VersionEntry,
         shape: Shape,
     ) -> Result<VersionOutcome, OpError> {
-        let key =
-            ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
+        let key = ObjectKey::new(&entry.key)
+            .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
         let (candidate, mut outcome) = (
             CandidateVersion {
-                bucket_id,
+                bucket_id: bucket,
                 key,
                 entry,
             },
@@ -338,16 +344,16 @@ impl Gateway {
         );
         for unit in self.list_units(&candidate).await? {
             let query = IndexQuery::VersionSegments {
-                bucket: bucket_id,
+                bucket,
                 key: candidate.key.clone(),
-                version: entry.version,
+                version_command_id: entry.command_id,
                 version_id: entry.attributes.id,
                 range: (unit.offset, unit.offset + 1),
             };
             let IndexResponse::Segments(segments) =
                 self.query_owning_group(&candidate, query).await?
             else {
-                return Err(unexpected_response().into());
+                return Err(unexpected_response_error().into());
             };
             if unit.size == 0
                 || segments
@@ -372,10 +378,10 @@ impl Gateway {
         candidate: &CandidateVersion<'_>,
         query: IndexQuery,
     ) -> Result<IndexResponse, MetadataError> {
-        let group = self
+        let group_id = self
             .metadata()
             .group_of(candidate.bucket_id, &candidate.key);
-        Ok(self.metadata().query(group, query).await?.response)
+        Ok(self.metadata().query(group_id, query).await?.response)
     }
 
     /// Returns one unit per part, or one unit for a single-part object. Returns no units if the
@@ -386,7 +392,7 @@ impl Gateway {
     ) -> Result<Vec<RestripeUnit>, MetadataError> {
         let (
             CandidateVersion {
-                bucket_id: bucket,
+                bucket_id,
                 key,
                 entry,
             },
@@ -394,17 +400,17 @@ impl Gateway {
         ) = (candidate, Vec::<RestripeUnit>::new());
         loop {
             let query = IndexQuery::ObjectParts {
-                bucket: *bucket,
+                bucket: *bucket_id,
                 key: key.clone(),
-                version: entry.version,
+                version_command_id: entry.command_id,
                 version_id: entry.attributes.id,
-                after: units.last().and_then(|unit| unit.part_number).unwrap_or(0),
+                after_part_number: units.last().and_then(|unit| unit.part_number).unwrap_or(0),
                 limit: LIST_KEYS_MAX as u32,
             };
             let page = match self.query_owning_group(candidate, query).await? {
                 IndexResponse::ObjectParts(Some(page)) => page,
                 IndexResponse::ObjectParts(None) => return Ok(Vec::new()),
-                _ => return Err(unexpected_response()),
+                _ => return Err(unexpected_response_error()),
             };
             for part in page.parts {
                 units.push(RestripeUnit {
@@ -435,65 +441,66 @@ impl Gateway {
     ) -> Result<(), OpError> {
         let (
             CandidateVersion {
-                bucket_id: bucket,
+                bucket_id,
                 key,
                 entry,
             },
             version_ref,
         ) = (candidate, candidate.version_ref());
-        let authorizer = InternalAccess(*bucket);
+        let authorizer = InternalAccess(*bucket_id);
         let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
-        let mut object = self
+        let mut opened_object = self
             .get_version(&authorizer, key, Some(version_ref), range)
             .await?;
-        if object.manifest.version != entry.version {
+        if opened_object.manifest.version != entry.command_id {
             return Err(OpError::PreconditionFailed);
         }
         let mut data_key = None;
-        if let Some(encryption) = object.attributes.encryption.as_deref() {
+        if let Some(encryption) = opened_object.attributes.encryption.as_deref() {
             let config = self.metadata().config();
             let unwrapped_key = self
-                .shared
+                .state
                 .key_manager
                 .unwrap_data_key(&config, encryption, None)
                 .await?;
-            object.body.set_data_key(unwrapped_key.clone());
+            opened_object.body.set_data_key(unwrapped_key.clone());
             data_key = Some(unwrapped_key);
         }
         let checksums = match unit.part_number {
             Some(_) => unit.checksums,
-            None => object.manifest.checksums.clone(),
+            None => opened_object.manifest.checksums.clone(),
         };
         let checksum_kinds = checksums.iter().map(|checksum| checksum.kind).collect();
-        let relay = RelaySource::new(Box::new(object.body), unit.size, checksum_kinds);
-        let mut source = CopySource { relay, data_key };
+        let relay = RelaySource::new(Box::new(opened_object.body), unit.size, checksum_kinds);
+        let mut source = RestripeSource { relay, data_key };
         let write_result = self
             .write_stripes(
-                self.metadata().group_of(*bucket, key),
-                Flow::default(),
+                self.metadata().group_of(*bucket_id, key),
+                UserFlow::default(),
                 &mut source,
             )
             .await;
-        let (summary, data) = write_result.map_err(|error| source.relay.root_cause(error))?;
+        let (summary, written_data) =
+            write_result.map_err(|error| source.relay.root_cause(error))?;
         // Verify the checksums before committing, because the commit frees the original data.
         if summary.checksums != checksums {
             return Err(OpError::ChecksumMismatch("checksum"));
         }
         let DurableData {
-            stripe_tickets: tickets,
-            rows,
+            stripe_tickets,
+            stripe_rows,
             extents,
             batch: _batch,
             ..
-        } = data;
+        } = written_data;
         let restriped_copy = RestripedCopy {
-            source: entry.version,
-            part: unit.part_number,
+            source_manifest_version: entry.command_id,
+            part_number: unit.part_number,
             extents,
-            stripes: rows,
+            stripes: stripe_rows,
         };
         let make_command = |_: &AuthorizedBucket, _| IndexCommand::Restripe {
-            bucket: *bucket,
+            bucket: *bucket_id,
             key: key.clone(),
             version: version_ref,
             copy: restriped_copy.clone(),
@@ -503,8 +510,8 @@ impl Gateway {
             &authorizer,
             authorization,
             key,
-            Some(*bucket),
-            tickets,
+            Some(*bucket_id),
+            stripe_tickets,
             make_command,
         )
         .await?;
@@ -521,20 +528,20 @@ impl Gateway {
 fn is_cluster_stable(map: &ClusterMap) -> bool {
     map.nodes.values().all(|node| node.state == NodeState::Up)
         && map
-            .tolerance(map.shape())
-            .is_some_and(|tolerance| tolerance.nodes >= map.intended_node_tolerance())
+            .current_tolerance(map.shape())
+            .is_some_and(|tolerance| tolerance.node_losses >= map.intended_node_tolerance())
         && map.healthy_group_count() == map.groups.len()
 }
 
 /// An object's data as the source of a rewrite. An encrypted object is re-encrypted with its
 /// existing data key.
-struct CopySource {
+struct RestripeSource {
     relay: RelaySource,
     data_key: Option<DataKey>,
 }
 
 #[async_trait::async_trait]
-impl Source for CopySource {
+impl ObjectSource for RestripeSource {
     fn size(&self) -> u64 {
         self.relay.size()
     }

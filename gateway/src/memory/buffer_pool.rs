@@ -83,7 +83,7 @@ impl PooledBuffer {
 
     /// Records that another thread will read the buffer. The pool then reuses the buffer as late as
     /// possible, because writing to memory that is in another core's cache is slow.
-    pub(crate) fn mark_cross_thread(mut self) -> Self {
+    pub(crate) fn mark_for_other_thread(mut self) -> Self {
         self.is_read_by_other_thread = true;
         self
     }

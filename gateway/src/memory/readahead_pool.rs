@@ -25,12 +25,12 @@ pub(crate) trait ReadaheadData: Send + 'static {
 type EntryKey = (Instant, u64);
 
 pub(crate) struct ReadaheadPool {
-    entries: Mutex<Entries>,
+    entry_table: Mutex<EntryTable>,
     min_age_before_eviction: Duration,
 }
 
 #[derive(Default)]
-struct Entries {
+struct EntryTable {
     next_sequence: u64,
     entries_by_age: BTreeMap<EntryKey, Arc<dyn Evictable>>,
 }
@@ -57,7 +57,7 @@ pub(crate) struct ReadaheadHandle<T> {
 impl Default for ReadaheadPool {
     fn default() -> Self {
         Self {
-            entries: Mutex::default(),
+            entry_table: Mutex::default(),
             min_age_before_eviction: MIN_AGE_BEFORE_EVICTION.scaled(),
         }
     }
@@ -66,16 +66,18 @@ impl Default for ReadaheadPool {
 impl ReadaheadPool {
     /// Adds an entry. Its age is measured from `fetched_at`. A reader that puts back unsent data
     /// passes the original fetch time, so that the age is not reset.
-    pub(crate) fn put<T: ReadaheadData>(
+    pub(crate) fn insert<T: ReadaheadData>(
         self: &Arc<Self>,
         buffered_data: T,
         fetched_at: Instant,
     ) -> ReadaheadHandle<T> {
         let buffered_data = Arc::new(Mutex::new(Some(buffered_data)));
-        let mut entries = self.entries.lock();
-        entries.next_sequence += 1;
-        let key = (fetched_at, entries.next_sequence);
-        entries.entries_by_age.insert(key, buffered_data.clone());
+        let mut entry_table = self.entry_table.lock();
+        entry_table.next_sequence += 1;
+        let key = (fetched_at, entry_table.next_sequence);
+        entry_table
+            .entries_by_age
+            .insert(key, buffered_data.clone());
         ReadaheadHandle {
             pool: self.clone(),
             key,
@@ -86,8 +88,8 @@ impl ReadaheadPool {
     /// Evicts the oldest entry if it is old enough, and returns its size in bytes.
     pub(crate) fn evict_oldest(&self) -> Option<usize> {
         let oldest_entry = {
-            let mut entries = self.entries.lock();
-            let oldest_entry = entries.entries_by_age.first_entry()?;
+            let mut entry_table = self.entry_table.lock();
+            let oldest_entry = entry_table.entries_by_age.first_entry()?;
             (oldest_entry.key().0.elapsed() >= self.min_age_before_eviction)
                 .then(|| oldest_entry.remove())?
         };
@@ -97,14 +99,18 @@ impl ReadaheadPool {
 
 impl<T> ReadaheadHandle<T> {
     /// Takes the data back, unless it has been evicted.
-    pub(crate) fn take(self) -> Option<T> {
+    pub(crate) fn into_data(self) -> Option<T> {
         self.buffered_data.lock().take()
     }
 }
 
 impl<T> Drop for ReadaheadHandle<T> {
     fn drop(&mut self) {
-        self.pool.entries.lock().entries_by_age.remove(&self.key);
+        self.pool
+            .entry_table
+            .lock()
+            .entries_by_age
+            .remove(&self.key);
     }
 }
 
@@ -124,12 +130,12 @@ mod tests {
         let one_hour = Duration::from_secs(3600);
         Arc::get_mut(&mut pool).unwrap().min_age_before_eviction = one_hour;
         let now = Instant::now();
-        drop(pool.put(0_u32, now));
-        let handle = pool.put(1_u32, now);
+        drop(pool.insert(0_u32, now));
+        let handle = pool.insert(1_u32, now);
         assert_eq!(pool.evict_oldest(), None);
-        assert_eq!(handle.take(), Some(1));
+        assert_eq!(handle.into_data(), Some(1));
         let [new_entry, hour_old_entry, oldest_entry] =
-            [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * one_hour));
+            [0, 1, 2].map(|hours: u32| pool.insert(hours, now - hours * one_hour));
         assert_eq!(
             (
                 pool.evict_oldest(),
@@ -139,7 +145,11 @@ mod tests {
             (Some(2), Some(1), None)
         );
         assert_eq!(
-            (new_entry.take(), hour_old_entry.take(), oldest_entry.take()),
+            (
+                new_entry.into_data(),
+                hour_old_entry.into_data(),
+                oldest_entry.into_data()
+            ),
             (Some(0), None, None)
         );
     }

@@ -18,9 +18,9 @@ const SMALL_BYTES_MAX: usize = 2 << 20;
 /// The flow that a user belongs to, chosen by hashing the account name. The gateway's own work uses
 /// the default flow.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Flow(usize);
+pub(crate) struct UserFlow(usize);
 
-impl Flow {
+impl UserFlow {
     pub(crate) fn for_account(account_name: &str) -> Self {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(account_name);
         Self(hash as usize % FLOW_COUNT)
@@ -43,7 +43,7 @@ impl FairLock {
 
     /// Acquires the lock for a request that needs `bytes` of memory. The lock is held until both
     /// guards are dropped.
-    pub(super) async fn take(&self, flow: Flow, bytes: usize) -> [MutexGuard<'_, ()>; 2] {
+    pub(super) async fn take(&self, flow: UserFlow, bytes: usize) -> [MutexGuard<'_, ()>; 2] {
         let flow_guard = self.flow_locks[flow.0][usize::from(bytes > SMALL_BYTES_MAX)]
             .lock()
             .await;
@@ -68,13 +68,13 @@ mod tests {
             ("b1", "b", large_bytes),
             ("b2", "b", large_bytes),
         ];
-        let first_turn = fair_lock.take(Flow::default(), 0).await;
+        let initial_guards = fair_lock.take(UserFlow::default(), 0).await;
         let waiters = join_all(requests.map(async |(name, user, bytes)| {
-            let _turn = fair_lock.take(Flow::for_account(user), bytes).await;
+            let _turn = fair_lock.take(UserFlow::for_account(user), bytes).await;
             service_order.lock().push(name);
             tokio::task::yield_now().await;
         }));
-        tokio::join!(biased; waiters, async { drop(first_turn) });
+        tokio::join!(biased; waiters, async { drop(initial_guards) });
         assert_eq!(
             *service_order.lock(),
             ["a1", "a small", "b1", "a2", "b2", "a3"]

@@ -26,7 +26,7 @@ pub(crate) struct CreditPool {
 
 #[derive(Default)]
 struct CreditTable {
-    nodes: HashMap<NodeId, NodeCredits>,
+    credits_by_node: HashMap<NodeId, NodeCredits>,
     /// Requests that are waiting for credits. Each stripe being written adds at most one.
     queue: WaitQueue<oneshot::Sender<Vec<Credit>>>,
 }
@@ -83,14 +83,17 @@ impl CreditPool {
         let (sender, receiver) = oneshot::channel();
         let (queue_ticket, grants) = {
             let mut table = self.table.lock();
-            if nodes.iter().any(|node| !table.nodes.contains_key(node)) {
+            if nodes
+                .iter()
+                .any(|node| !table.credits_by_node.contains_key(node))
+            {
                 return Err(NodeUnavailable);
             }
             for node in nodes {
                 if let Some(NodeCredits {
                     connection_state: ConnectionState::Dormant(dormancy),
                     ..
-                }) = table.nodes.get(node)
+                }) = table.credits_by_node.get(node)
                 {
                     dormancy.wake();
                 }
@@ -102,7 +105,7 @@ impl CreditPool {
         };
         deliver_credits(grants);
         let _guard = QueueGuard {
-            credits: self,
+            credit_pool: self,
             queue_ticket,
         };
         receiver.await.map_err(|_| NodeUnavailable)
@@ -112,13 +115,17 @@ impl CreditPool {
     pub(crate) fn slot_count(&self, node: NodeId) -> usize {
         self.table
             .lock()
-            .nodes
+            .credits_by_node
             .get(&node)
             .map_or(0, |node_credits| node_credits.slot_count)
     }
 
-    pub(super) fn open(self: &Arc<Self>, link: Arc<Link>, slots: &[Remote]) {
-        let free_slots = slots
+    pub(super) fn handle_connection_opened(
+        self: &Arc<Self>,
+        link: Arc<Link>,
+        slot_addresses: &[Remote],
+    ) {
+        let free_slots = slot_addresses
             .iter()
             .enumerate()
             .map(|(slot_number, slot_memory)| (slot_number as u16, *slot_memory))
@@ -126,11 +133,11 @@ impl CreditPool {
         let grants = {
             let mut table = self.table.lock();
             let node = link.node();
-            table.nodes.insert(
+            table.credits_by_node.insert(
                 node,
                 NodeCredits {
                     connection_state: ConnectionState::Connected(link),
-                    slot_count: slots.len(),
+                    slot_count: slot_addresses.len(),
                     free_slots,
                 },
             );
@@ -147,11 +154,11 @@ impl CreditPool {
             return false;
         }
         let slot_count: usize = table
-            .nodes
+            .credits_by_node
             .get(&node)
             .map_or(0, |node_credits| node_credits.slot_count);
         let connection_state = ConnectionState::Dormant(Arc::clone(dormancy));
-        table.nodes.insert(
+        table.credits_by_node.insert(
             node,
             NodeCredits {
                 connection_state,
@@ -182,13 +189,13 @@ impl CreditPool {
         let grants = {
             let mut table = self.table.lock();
             if !table
-                .nodes
+                .credits_by_node
                 .get(&node)
                 .is_some_and(|node_credits| should_remove(&node_credits.connection_state))
             {
                 return;
             }
-            table.nodes.remove(&node);
+            table.credits_by_node.remove(&node);
             let mut changed_nodes = Vec::new();
             while let Some(entry) = table
                 .queue
@@ -212,7 +219,7 @@ impl CreditPool {
         let grants = {
             let mut table = self.table.lock();
             match table
-                .nodes
+                .credits_by_node
                 .get_mut(&link.node())
                 .filter(|node_credits| node_credits.connection_state.is_connected_via(link))
             {
@@ -230,7 +237,7 @@ impl CreditPool {
     pub(crate) fn free_count(&self) -> usize {
         self.table
             .lock()
-            .nodes
+            .credits_by_node
             .values()
             .map(|node_credits| node_credits.free_slots.len())
             .sum()
@@ -239,18 +246,18 @@ impl CreditPool {
 
 /// Removes a request from the wait queue when dropped, which may unblock later requests.
 struct QueueGuard<'a> {
-    credits: &'a Arc<CreditPool>,
+    credit_pool: &'a Arc<CreditPool>,
     queue_ticket: u64,
 }
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         let grants = {
-            let mut table = self.credits.table.lock();
+            let mut table = self.credit_pool.table.lock();
             let Some(cancelled_entry) = table.queue.remove_waiter(self.queue_ticket) else {
                 return;
             };
-            table.serve_waiters(self.credits, cancelled_entry.nodes)
+            table.serve_waiters(self.credit_pool, cancelled_entry.nodes)
         };
         deliver_credits(grants);
     }
@@ -280,7 +287,7 @@ impl CreditTable {
             let Some((ticket, nodes)) = self.queue.ready_waiter_for(node) else {
                 continue;
             };
-            let credits = take_credits(&mut self.nodes, nodes, credit_pool);
+            let credits = take_credits(&mut self.credits_by_node, nodes, credit_pool);
             if credits.is_none() && self.has_enough_total_slots(nodes) {
                 continue;
             }
@@ -296,11 +303,11 @@ impl CreditTable {
     /// reconnect, a node may grant fewer slots than before.
     fn has_enough_total_slots(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
-            let requested_slots = nodes.iter().filter(|other| *other == node).count();
-            let node_credits = self.nodes.get(node).filter(|node_credits| {
+            let requested_slot_count = nodes.iter().filter(|other| *other == node).count();
+            let node_credits = self.credits_by_node.get(node).filter(|node_credits| {
                 matches!(node_credits.connection_state, ConnectionState::Connected(_))
             });
-            node_credits.is_none_or(|node_credits| requested_slots <= node_credits.slot_count)
+            node_credits.is_none_or(|node_credits| requested_slot_count <= node_credits.slot_count)
         })
     }
 }
@@ -312,7 +319,7 @@ fn take_credits(
     credit_pool: &Arc<CreditPool>,
 ) -> Option<Vec<Credit>> {
     let has_enough = nodes.iter().enumerate().all(|(position, node)| {
-        let earlier_request_count = nodes
+        let earlier_occurrence_count = nodes
             .get(..position)
             .unwrap_or_default()
             .iter()
@@ -320,7 +327,7 @@ fn take_credits(
             .count();
         credits_by_node
             .get(node)
-            .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_request_count)
+            .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_occurrence_count)
     });
     if !has_enough {
         return None;
@@ -390,7 +397,11 @@ mod tests {
     use tenfour_rdma::{ClusterKey, ConnectOptions, Domain, DomainConfig, Endpoint};
 
     /// Connects a node that grants `slot_count` slots.
-    async fn connect_node(credits: &Arc<CreditPool>, node_id: u32, slot_count: usize) -> Arc<Link> {
+    async fn connect_node(
+        credit_pool: &Arc<CreditPool>,
+        node_id: u32,
+        slot_count: usize,
+    ) -> Arc<Link> {
         let config = DomainConfig::new(Provider::Tcp, "credits", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
         let endpoint: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
@@ -410,7 +421,7 @@ mod tests {
             accept_future
         );
         let link = Arc::new(Link::new(NodeId(node_id), connection.unwrap(), slot_count));
-        credits.open(
+        credit_pool.handle_connection_opened(
             link.clone(),
             &vec![
                 Remote {
@@ -426,11 +437,11 @@ mod tests {
 
     #[tokio::test]
     async fn slots_are_used_round_robin() {
-        let credits = Arc::new(CreditPool::default());
-        connect_node(&credits, 1, 3).await;
+        let credit_pool = Arc::new(CreditPool::default());
+        connect_node(&credit_pool, 1, 3).await;
         let mut used_slots = Vec::new();
         for _ in 0..6 {
-            let acquired_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
+            let acquired_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
             used_slots.extend(acquired_credits.iter().map(|credit| credit.slot_number));
         }
         assert_eq!(used_slots, [0, 1, 2, 0, 1, 2]);
@@ -438,14 +449,14 @@ mod tests {
 
     #[tokio::test]
     async fn waiter_is_served_when_slots_are_freed_or_earlier_waiters_cancel() {
-        let credits = Arc::new(CreditPool::default());
-        let first_link = connect_node(&credits, 1, 1).await;
-        connect_node(&credits, 2, 1).await;
-        let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut first_waiter = pin!(credits.acquire_all(&[NodeId(1), NodeId(2)]));
+        let credit_pool = Arc::new(CreditPool::default());
+        let first_link = connect_node(&credit_pool, 1, 1).await;
+        connect_node(&credit_pool, 2, 1).await;
+        let held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
+        let mut first_waiter = pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut first_waiter).is_pending());
         {
-            let mut second_waiter = pin!(credits.acquire_all(&[NodeId(2)]));
+            let mut second_waiter = pin!(credit_pool.acquire_all(&[NodeId(2)]));
             assert!(
                 poll!(&mut second_waiter).is_pending(),
                 "the second waiter overtook the first"
@@ -453,17 +464,17 @@ mod tests {
             drop(held_credits);
             assert!(poll!(&mut first_waiter).is_ready() && poll!(&mut second_waiter).is_ready());
         }
-        assert_eq!(credits.free_count(), 2);
+        assert_eq!(credit_pool.free_count(), 2);
 
-        let _held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut first_waiter = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
-        let mut second_waiter = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
-        let mut third_waiter = pin!(credits.acquire_all(&[NodeId(2)]));
+        let _held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
+        let mut first_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
+        let mut second_waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
+        let mut third_waiter = pin!(credit_pool.acquire_all(&[NodeId(2)]));
         assert!(poll!(&mut first_waiter).is_pending() && poll!(&mut second_waiter).is_pending());
         assert!(poll!(&mut third_waiter).is_pending());
         drop(first_waiter);
         assert!(poll!(&mut third_waiter).is_pending());
-        credits.handle_connection_closed(&first_link);
+        credit_pool.handle_connection_closed(&first_link);
         assert!(matches!(
             poll!(&mut second_waiter),
             Poll::Ready(Err(NodeUnavailable))
@@ -476,15 +487,15 @@ mod tests {
 
     #[tokio::test]
     async fn unsatisfiable_waiter_fails_without_blocking_others() {
-        let credits = Arc::new(CreditPool::default());
-        connect_node(&credits, 1, 2).await;
-        let _held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut two_slot_request = pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]));
-        let mut one_slot_request = pin!(credits.acquire_all(&[NodeId(1)]));
+        let credit_pool = Arc::new(CreditPool::default());
+        connect_node(&credit_pool, 1, 2).await;
+        let _held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
+        let mut two_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(1)]));
+        let mut one_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1)]));
         assert!(
             poll!(&mut two_slot_request).is_pending() && poll!(&mut one_slot_request).is_pending()
         );
-        connect_node(&credits, 1, 1).await;
+        connect_node(&credit_pool, 1, 1).await;
         assert!(matches!(
             poll!(&mut two_slot_request),
             Poll::Ready(Err(NodeUnavailable))
@@ -492,45 +503,45 @@ mod tests {
         assert!(matches!(poll!(&mut one_slot_request), Poll::Ready(Ok(_))));
         // A new request for two slots fails as well.
         assert!(matches!(
-            poll!(pin!(credits.acquire_all(&[NodeId(1), NodeId(1)]))),
+            poll!(pin!(credit_pool.acquire_all(&[NodeId(1), NodeId(1)]))),
             Poll::Ready(Err(NodeUnavailable))
         ));
     }
 
     #[tokio::test]
     async fn acquire_wakes_dormant_node() {
-        let credits = Arc::new(CreditPool::default());
+        let credit_pool = Arc::new(CreditPool::default());
         let dormancy = Arc::new(Dormancy::new(&Arc::default()));
-        connect_node(&credits, 2, 1).await;
+        connect_node(&credit_pool, 2, 1).await;
         dormancy.mark_dormant();
-        assert!(credits.set_dormant(NodeId(1), &dormancy));
-        let mut two_node_request = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
+        assert!(credit_pool.set_dormant(NodeId(1), &dormancy));
+        let mut two_node_request = Box::pin(credit_pool.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut two_node_request).is_pending());
         assert!(
             poll!(pin!(dormancy.wait_until_woken())).is_ready(),
             "the dormant node should be woken"
         );
-        let link = connect_node(&credits, 1, 1).await;
+        let link = connect_node(&credit_pool, 1, 1).await;
         assert_eq!(two_node_request.await.unwrap().len(), 2);
 
-        let held_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-        let mut waiter = Box::pin(credits.acquire_all(&[NodeId(1)]));
+        let held_credits = credit_pool.acquire_all(&[NodeId(1)]).await.unwrap();
+        let mut waiter = Box::pin(credit_pool.acquire_all(&[NodeId(1)]));
         assert!(poll!(&mut waiter).is_pending());
         assert!(
-            !credits.set_dormant(NodeId(1), &dormancy),
+            !credit_pool.set_dormant(NodeId(1), &dormancy),
             "a node with a waiter must not become dormant"
         );
         drop(held_credits);
         drop(waiter.await.unwrap());
-        assert!(credits.set_dormant(NodeId(1), &dormancy));
-        assert_eq!(credits.slot_count(NodeId(1)), 1);
-        credits.handle_connection_closed(&link);
-        let mut one_slot_request = pin!(credits.acquire_all(&[NodeId(1)]));
+        assert!(credit_pool.set_dormant(NodeId(1), &dormancy));
+        assert_eq!(credit_pool.slot_count(NodeId(1)), 1);
+        credit_pool.handle_connection_closed(&link);
+        let mut one_slot_request = pin!(credit_pool.acquire_all(&[NodeId(1)]));
         assert!(
             poll!(&mut one_slot_request).is_pending(),
             "closing the old connection should not affect the waiter"
         );
-        credits.handle_wake_failure(NodeId(1));
+        credit_pool.handle_wake_failure(NodeId(1));
         assert!(matches!(
             poll!(&mut one_slot_request),
             Poll::Ready(Err(NodeUnavailable))

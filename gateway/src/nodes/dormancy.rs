@@ -22,14 +22,14 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The dormancy state of one node.
 pub(super) struct Dormancy {
-    state: Mutex<State>,
+    state: Mutex<DormancyState>,
     wake_notify: Notify,
     /// Number of dormant or waking nodes. All nodes share this counter.
     dormant_count: Arc<AtomicUsize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum DormancyState {
     Awake,
     Dormant,
     /// Connecting since the given time.
@@ -39,14 +39,16 @@ enum State {
 impl Dormancy {
     pub(super) fn new(dormant_count: &Arc<AtomicUsize>) -> Self {
         Self {
-            state: Mutex::new(State::Awake),
+            state: Mutex::new(DormancyState::Awake),
             wake_notify: Notify::new(),
             dormant_count: Arc::clone(dormant_count),
         }
     }
 
     pub(super) fn mark_dormant(&self) {
-        if std::mem::replace(&mut *self.state.lock(), State::Dormant) == State::Awake {
+        if std::mem::replace(&mut *self.state.lock(), DormancyState::Dormant)
+            == DormancyState::Awake
+        {
             self.dormant_count.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -54,8 +56,8 @@ impl Dormancy {
     /// Marks the node as awake after a connection attempt, whether or not the attempt succeeded.
     /// Returns whether the node was dormant or waking.
     pub(super) fn mark_awake(&self) -> bool {
-        let was_dormant: bool =
-            std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
+        let was_dormant: bool = std::mem::replace(&mut *self.state.lock(), DormancyState::Awake)
+            != DormancyState::Awake;
         if was_dormant {
             self.dormant_count.fetch_sub(1, Ordering::Relaxed);
         }
@@ -65,26 +67,26 @@ impl Dormancy {
     /// Starts connecting if the node is dormant.
     pub(super) fn wake(&self) {
         let mut state = self.state.lock();
-        if *state == State::Dormant {
-            *state = State::Waking(Instant::now());
+        if *state == DormancyState::Dormant {
+            *state = DormancyState::Waking(Instant::now());
             self.wake_notify.notify_one();
         }
     }
 
     /// If the node is dormant, waits until `wake` is called.
     pub(super) async fn wait_until_woken(&self) {
-        while *self.state.lock() == State::Dormant {
+        while *self.state.lock() == DormancyState::Dormant {
             self.wake_notify.notified().await;
         }
     }
 
     pub(super) fn is_dormant_or_waking(&self) -> bool {
-        *self.state.lock() != State::Awake
+        *self.state.lock() != DormancyState::Awake
     }
 
     /// Whether the node was woken more than `threshold` ago and is still not connected.
     pub(super) fn is_slow_to_connect(&self, threshold: Duration) -> bool {
-        matches!(*self.state.lock(), State::Waking(woken_at) if woken_at.elapsed() > threshold)
+        matches!(*self.state.lock(), DormancyState::Waking(woken_at) if woken_at.elapsed() > threshold)
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 /// Maximum interval between refreshes. It is long because each response lists every disk in the
 /// cluster.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between refreshes. A disk that rejects a write as full triggers an early
 /// refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -63,15 +63,15 @@ impl DiskFillLevels {
                 to_units(status.used_bytes, status.capacity_bytes),
             )
         });
-        let excess_units = used_units.clone().map(|(id, units)| {
+        let excess_units = used_units.clone().map(|(disk, units)| {
             (
-                id,
+                disk,
                 units.saturating_sub(average_units + TOLERATED_EXCESS_UNITS),
             )
         });
         Self {
             free_units: used_units
-                .map(|(id, units)| (id, (FILL_UNITS_PER_DISK - units).max(1)))
+                .map(|(disk, units)| (disk, (FILL_UNITS_PER_DISK - units).max(1)))
                 .collect(),
             excess_units: excess_units.filter(|(_, excess)| *excess > 0).collect(),
         }
@@ -92,22 +92,22 @@ impl DiskFillLevels {
     }
 }
 
-pub(super) async fn refresh_fill_periodically(nodes: NodeRegistry, metadata: Metadata) {
+pub(super) async fn refresh_fill_levels_periodically(nodes: NodeRegistry, metadata: Metadata) {
     loop {
-        if let Some(fill) = fetch_disk_fill(&metadata).await {
-            nodes.shared.disk_fill.store(fill.into());
+        if let Some(fill_levels) = fetch_fill_levels(&metadata).await {
+            nodes.state.disk_fill_levels.store(fill_levels.into());
         }
         sleep(MIN_REFRESH_INTERVAL.scaled()).await;
         // Add jitter, so that gateways that started together do not query together.
-        let max_wait: Duration = REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
+        let max_wait: Duration = MAX_REFRESH_INTERVAL - MIN_REFRESH_INTERVAL;
         let delay: Duration = max_wait / 2 + jitter(max_wait / 2, rand::random());
-        let _ = timeout(delay.scaled(), nodes.shared.disk_full_notify.notified()).await;
+        let _ = timeout(delay.scaled(), nodes.state.disk_full_notify.notified()).await;
     }
 }
 
 /// Fetches the fill levels. If the cluster's feature level does not support the `DiskStatuses`
 /// query yet, falls back to the `Status` query, whose response is much larger.
-async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFillLevels> {
+async fn fetch_fill_levels(metadata: &Metadata) -> Option<DiskFillLevels> {
     let is_supported: bool =
         CLUSTER_QUERY_COUNTS.level_of(&ClusterQuery::DiskStatuses) <= metadata.level();
     let query = if is_supported {
@@ -141,11 +141,14 @@ mod tests {
             flushes: 0,
         };
         let statuses = [(1, 3000), (2, 3200), (3, 3300), (4, 6400)].map(disk_status);
-        let fill = DiskFillLevels::from_statuses(statuses.iter());
+        let fill_levels = DiskFillLevels::from_statuses(statuses.iter());
         assert_eq!(
-            [1, 2, 3, 4, 9].map(|id| fill.excess_units(DiskId(id))),
+            [1, 2, 3, 4, 9].map(|id| fill_levels.excess_units(DiskId(id))),
             [0, 0, 0, 23, 0]
         );
-        assert_eq!([1, 4, 9].map(|id| fill.free_units(DiskId(id))), [34, 1, 64]);
+        assert_eq!(
+            [1, 4, 9].map(|id| fill_levels.free_units(DiskId(id))),
+            [34, 1, 64]
+        );
     }
 }

@@ -53,7 +53,7 @@ impl<T> Inbox<T> {
 
     /// Waits for `min_responses` responses or for one urgent response, then takes all that have
     /// arrived.
-    pub(crate) async fn take(&self, min_responses: usize) -> Vec<T> {
+    pub(crate) async fn wait_and_take(&self, min_responses: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
             state.min_responses = min_responses.max(1);
@@ -96,7 +96,7 @@ mod tests {
     #[tokio::test]
     async fn waiter_wakes_on_threshold_or_urgent_response() {
         let inbox = Inbox::new();
-        let mut take_future = Box::pin(inbox.take(3));
+        let mut take_future = Box::pin(inbox.wait_and_take(3));
         for number in 0..2 {
             inbox.deliver(number, false);
             assert!((&mut take_future).now_or_never().is_none());
@@ -104,10 +104,10 @@ mod tests {
         inbox.deliver(2, false);
         assert_eq!(take_future.await, [0, 1, 2]);
         inbox.deliver(3, true);
-        assert_eq!(inbox.take(3).await, [3]);
+        assert_eq!(inbox.wait_and_take(3).await, [3]);
         inbox.deliver(4, false);
         assert!(
-            inbox.take(2).now_or_never().is_none(),
+            inbox.wait_and_take(2).now_or_never().is_none(),
             "urgency should be cleared once the urgent response is taken"
         );
         assert_eq!(inbox.take_now(), [4]);

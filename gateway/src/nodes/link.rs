@@ -82,7 +82,7 @@ pub(crate) struct Link {
     connection: Connection,
     request_table: Mutex<RequestTable>,
     direct_read_support: watch::Sender<Option<Arc<DirectReadSupport>>>,
-    has_queried_direct_reads: AtomicBool,
+    is_support_query_sent: AtomicBool,
 }
 
 struct RequestTable {
@@ -163,7 +163,7 @@ impl Link {
             connection,
             request_table: Mutex::new(request_table),
             direct_read_support: watch::Sender::default(),
-            has_queried_direct_reads: AtomicBool::new(false),
+            is_support_query_sent: AtomicBool::new(false),
         }
     }
 
@@ -383,7 +383,7 @@ impl Link {
     }
 
     /// Sends a liveness probe, unless one is outstanding.
-    pub(super) fn probe(&self) {
+    pub(super) fn send_probe(&self) {
         if std::mem::replace(&mut self.request_table.lock().is_probe_outstanding, true) {
             return;
         }
@@ -497,14 +497,12 @@ impl Link {
             pending_request
         };
         let Some(PendingRequest {
-            sent_at,
-            recipient: waiter,
-            ..
+            sent_at, recipient, ..
         }) = pending_request
         else {
             return ResponseLatency::Other;
         };
-        match (waiter, message) {
+        match (recipient, message) {
             (ResponseRecipient::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
                 let result = result
                     .map(|checksums| (grant, checksums))
@@ -534,8 +532,8 @@ impl Link {
             }
             // The caller may have stopped waiting.
             (ResponseRecipient::Call(sender), message) => drop(sender.send(message)),
-            (ResponseRecipient::DirectReadSupport, FromNode::ClientAccess { access, .. }) => {
-                self.record_direct_read_support(access);
+            (ResponseRecipient::DirectReadSupport, FromNode::DirectReadSupport { support, .. }) => {
+                self.record_direct_read_support(support);
             }
             (ResponseRecipient::Probe | ResponseRecipient::DirectReadSupport, _) => {}
         }

@@ -52,7 +52,7 @@ use tokio::task::JoinHandle;
 
 /// Interval between checks of the cluster map for added or removed nodes. Late nodes are probed at
 /// the same interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MONITOR_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests share a cached health view in a large cluster. Without the cache, each request
 /// would lock every connection, of which there may be a thousand.
 const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
@@ -99,7 +99,8 @@ impl HealthView {
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
             || snapshot.late_disks.binary_search(&disk).is_ok();
         let max_slow_nodes = PARITY_SHARDS.max(snapshot.connected_nodes.len() / 3);
-        self.is_connected(node) && (!is_late || snapshot.slow_node_count > max_slow_nodes)
+        self.is_connected_or_dormant(node)
+            && (!is_late || snapshot.slow_node_count > max_slow_nodes)
     }
 
     /// Returns a view in which nodes `0..node_count` are connected.
@@ -112,7 +113,7 @@ impl HealthView {
     }
 
     /// Whether the node is connected or dormant, even if it is late.
-    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
+    pub(crate) fn is_connected_or_dormant(&self, node: NodeId) -> bool {
         self.0.connected_nodes.binary_search(&node).is_ok()
     }
 }
@@ -120,7 +121,7 @@ impl HealthView {
 /// The registry of node connections. Clones share state.
 #[derive(Clone)]
 pub(crate) struct NodeRegistry {
-    shared: Arc<NodesState>,
+    state: Arc<NodesState>,
 }
 
 pub(crate) struct NodesState {
@@ -129,7 +130,7 @@ pub(crate) struct NodesState {
     /// prefer different NICs of the node.
     endpoint_offset: usize,
     domain: Domain,
-    credits: Arc<CreditPool>,
+    credit_pool: Arc<CreditPool>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant peers.
     dormant_count: Arc<AtomicUsize>,
@@ -137,7 +138,7 @@ pub(crate) struct NodesState {
     /// which it was computed.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
-    disk_fill: ArcSwap<DiskFillLevels>,
+    disk_fill_levels: ArcSwap<DiskFillLevels>,
     disk_full_notify: Notify,
     recheck_sender: mpsc::Sender<recheck::SuspectShard>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -153,12 +154,12 @@ impl NodesState {
             config,
             endpoint_offset: usize::from(rand::random::<u16>()),
             domain,
-            credits: Arc::new(CreditPool::default()),
+            credit_pool: Arc::new(CreditPool::default()),
             peers: RwLock::default(),
             dormant_count: Arc::default(),
             cached_views: Default::default(),
             rejections: RecentRejections::default(),
-            disk_fill: ArcSwap::default(),
+            disk_fill_levels: ArcSwap::default(),
             disk_full_notify: Notify::new(),
             recheck_sender,
             tasks: Mutex::default(),
@@ -169,21 +170,24 @@ impl NodesState {
 impl NodeRegistry {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
         let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECT_SHARDS_MAX);
-        let shared_state = Arc::new(NodesState::new(config, domain, recheck_sender));
-        let nodes = Self {
-            shared: shared_state,
+        let registry_state = Arc::new(NodesState::new(config, domain, recheck_sender));
+        let registry = Self {
+            state: registry_state,
         };
-        nodes.apply_map(&metadata.map());
+        registry.apply_map(&metadata.map());
         let tasks = [
-            tokio::spawn(monitor_nodes(nodes.clone(), metadata.clone())),
-            tokio::spawn(fill::refresh_fill_periodically(nodes.clone(), metadata)),
+            tokio::spawn(monitor_nodes(registry.clone(), metadata.clone())),
+            tokio::spawn(fill::refresh_fill_levels_periodically(
+                registry.clone(),
+                metadata,
+            )),
             tokio::spawn(recheck::recheck_suspect_shards(
-                nodes.clone(),
+                registry.clone(),
                 recheck_receiver,
             )),
         ];
-        nodes.shared.tasks.lock().extend(tasks);
-        nodes
+        registry.state.tasks.lock().extend(tasks);
+        registry
     }
 
     /// Waits until the number of responsive nodes reaches the number that the cluster map shows as
@@ -192,7 +196,7 @@ impl NodeRegistry {
         let deadline = Instant::now() + max_wait;
         while self.ready_count()
             < self
-                .shared
+                .state
                 .peers
                 .read()
                 .values()
@@ -205,7 +209,7 @@ impl NodeRegistry {
     }
 
     pub(crate) fn ready_count(&self) -> usize {
-        let down_timeout: Duration = self.shared.config.node_down_timeout;
+        let down_timeout: Duration = self.state.config.node_down_timeout;
         let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
             Some(link) => !link.lateness(down_timeout, true).is_node_late,
             None => {
@@ -213,7 +217,7 @@ impl NodeRegistry {
                     && !peer.dormancy().is_slow_to_connect(down_timeout)
             }
         };
-        self.shared
+        self.state
             .peers
             .read()
             .values()
@@ -242,13 +246,13 @@ impl NodeRegistry {
     }
 
     fn start_waking(&self, map: &ClusterMap, stripe_row: &StripeRow) -> Vec<Arc<Peer>> {
-        if self.shared.dormant_count.load(Ordering::Relaxed) == 0 {
+        if self.state.dormant_count.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
         let shard_disks =
             ShardIndex::all().filter_map(|index| map.shard_locations(stripe_row, index).next());
         let dormant_peers: Vec<Arc<Peer>> = {
-            let peers = self.shared.peers.read();
+            let peers = self.state.peers.read();
             let shard_peers = shard_disks.filter_map(|disk| peers.get(&map.node_of(disk)?));
             shard_peers
                 .filter(|peer| peer.dormancy().is_dormant_or_waking())
@@ -262,7 +266,7 @@ impl NodeRegistry {
     /// Returns the connection to a node, if any. A dormant node is woken, so that a later call may
     /// succeed.
     pub(crate) fn link_or_wake(&self, node: NodeId) -> Option<Arc<Link>> {
-        let peers = self.shared.peers.read();
+        let peers = self.state.peers.read();
         let peer: &Arc<Peer> = peers.get(&node)?;
         let link: Option<Arc<Link>> = peer.link();
         if link.is_none() {
@@ -273,7 +277,7 @@ impl NodeRegistry {
 
     /// Like `link_or_wake`, but if the node is dormant, waits for the connection attempt to finish.
     pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
-        let peer: Arc<Peer> = Arc::clone(self.shared.peers.read().get(&node)?);
+        let peer: Arc<Peer> = Arc::clone(self.state.peers.read().get(&node)?);
         // Allow three timeouts: one for an unresponsive endpoint, one to connect to the next, and
         // one to receive the node's staging slots.
         let deadline = Instant::now() + 3 * CONNECT_TIMEOUT.scaled();
@@ -309,11 +313,11 @@ impl NodeRegistry {
         cache_index: usize,
         compute_view: impl FnOnce() -> HealthView,
     ) -> HealthView {
-        if self.shared.peers.read().len() <= ALWAYS_CONNECTED_NODES_MAX {
+        if self.state.peers.read().len() <= ALWAYS_CONNECTED_NODES_MAX {
             return compute_view();
         }
         // Hold the lock while computing, so that concurrent callers share the result.
-        let mut cached_view = self.shared.cached_views[cache_index].lock();
+        let mut cached_view = self.state.cached_views[cache_index].lock();
         match &*cached_view {
             Some((computed_at, view)) if computed_at.elapsed() < VIEW_CACHE_TTL => view.clone(),
             _ => cached_view
@@ -327,9 +331,9 @@ impl NodeRegistry {
     /// `late_threshold`. The threshold is capped at `node_down_timeout`, so that a node that is
     /// considered down always counts as late.
     fn compute_view(&self, late_threshold: Duration, include_stores: bool) -> HealthView {
-        let late_threshold = late_threshold.min(self.shared.config.node_down_timeout);
+        let late_threshold = late_threshold.min(self.state.config.node_down_timeout);
         let mut snapshot = HealthSnapshot::default();
-        for (node, peer) in self.shared.peers.read().iter() {
+        for (node, peer) in self.state.peers.read().iter() {
             let Some(link) = peer.link() else {
                 if peer.dormancy().is_dormant_or_waking() {
                     let is_late: bool = peer.dormancy().is_slow_to_connect(late_threshold);
@@ -354,30 +358,30 @@ impl NodeRegistry {
         HealthView(Arc::new(snapshot))
     }
 
-    pub(crate) fn credits(&self) -> &Arc<CreditPool> {
-        &self.shared.credits
+    pub(crate) fn credit_pool(&self) -> &Arc<CreditPool> {
+        &self.state.credit_pool
     }
 
     /// Time after which a store is overdue.
     pub(crate) fn store_hedge_delay(&self) -> Duration {
-        self.shared.config.store_latency.hedge_delay()
+        self.state.config.store_latency.hedge_delay()
     }
 
     /// Time after which a fetch is overdue.
     pub(crate) fn fetch_hedge_delay(&self) -> Duration {
-        self.shared.config.fetch_latency.hedge_delay()
+        self.state.config.fetch_latency.hedge_delay()
     }
 
     /// Time without progress after which a delivery is overdue. A delivery is a node's write
     /// directly into a client's memory.
     pub(crate) fn delivery_hedge_delay(&self) -> Duration {
-        self.shared.config.delivery_latency.hedge_delay()
+        self.state.config.delivery_latency.hedge_delay()
     }
 
     pub(crate) fn record_rejection(&self, disk: DiskId, error: ShardError) {
-        self.shared.rejections.record_if_persistent(disk, error);
+        self.state.rejections.record_if_persistent(disk, error);
         if error == ShardError::DiskFull {
-            self.shared.disk_full_notify.notify_one();
+            self.state.disk_full_notify.notify_one();
         }
     }
 
@@ -385,32 +389,32 @@ impl NodeRegistry {
     /// be unaware of the damage.
     pub(crate) fn request_recheck(&self, node: NodeId, shard: ShardRef) {
         // Drop the request if the recheck queue is full.
-        let _ = self.shared.recheck_sender.try_send((node, shard));
+        let _ = self.state.recheck_sender.try_send((node, shard));
     }
 
     /// Returns the disks that recently rejected a shard, with the reasons.
     pub(crate) fn rejecting_disks(&self) -> BTreeMap<DiskId, RejectReason> {
-        self.shared.rejections.unexpired_reasons()
+        self.state.rejections.recent_rejections()
     }
 
-    pub(crate) fn disk_fill(&self) -> Arc<DiskFillLevels> {
-        self.shared.disk_fill.load_full()
+    pub(crate) fn disk_fill_levels(&self) -> Arc<DiskFillLevels> {
+        self.state.disk_fill_levels.load_full()
     }
 
     /// Stops the background tasks and closes all connections.
     pub(crate) async fn stop(&self) {
-        for task in std::mem::take(&mut *self.shared.tasks.lock()) {
+        for task in std::mem::take(&mut *self.state.tasks.lock()) {
             task.abort();
         }
         let peers: Vec<_> = self
-            .shared
+            .state
             .peers
             .write()
             .drain()
             .map(|(_, peer)| peer)
             .collect();
         for peer in peers {
-            if let Some(link) = peer.shut_down(&self.shared.credits) {
+            if let Some(link) = peer.shut_down(&self.state.credit_pool) {
                 link.connection().close().await;
             }
         }
@@ -419,15 +423,15 @@ impl NodeRegistry {
     /// Starts a `Peer` for each node that is new in the map, and shuts down the peers of removed
     /// nodes.
     fn apply_map(&self, map: &ClusterMap) {
-        let mut peers = self.shared.peers.write();
+        let mut peers = self.state.peers.write();
         let allows_dormancy: bool = map.nodes.len() > ALWAYS_CONNECTED_NODES_MAX;
         for (node_id, node) in &map.nodes {
             match peers.get(node_id) {
-                Some(peer) => peer.update(node),
+                Some(peer) => peer.update_map_entry(node),
                 None => {
                     peers.insert(
                         *node_id,
-                        Peer::start(*node_id, node, &self.shared, allows_dormancy),
+                        Peer::start(*node_id, node, &self.state, allows_dormancy),
                     );
                 }
             }
@@ -435,7 +439,7 @@ impl NodeRegistry {
         peers.retain(|node_id, peer| {
             let is_in_map = map.nodes.contains_key(node_id);
             if !is_in_map {
-                peer.shut_down(&self.shared.credits);
+                peer.shut_down(&self.state.credit_pool);
             }
             is_in_map
         });
@@ -444,25 +448,25 @@ impl NodeRegistry {
 
 /// Applies changes to the cluster map, and probes late nodes. A node that responds to a probe is no
 /// longer late, but its unresponsive disks still are.
-async fn monitor_nodes(nodes: NodeRegistry, metadata: Metadata) {
+async fn monitor_nodes(registry: NodeRegistry, metadata: Metadata) {
     let mut applied_epoch: Option<Epoch> = None;
-    let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+    let mut poll_timer = tokio::time::interval(MONITOR_INTERVAL);
     poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         poll_timer.tick().await;
         let map = metadata.map();
         if applied_epoch != Some(map.epoch) {
             applied_epoch = Some(map.epoch);
-            nodes.apply_map(&map);
+            registry.apply_map(&map);
         }
-        for link in nodes
+        for link in registry
             .view_for_writing()
             .0
             .late_nodes
             .iter()
-            .filter_map(|node| nodes.link_or_wake(*node))
+            .filter_map(|node| registry.link_or_wake(*node))
         {
-            link.probe();
+            link.send_probe();
         }
     }
 }

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_late_without_any_response_since_request() {
+    fn silent_node_is_late() {
         let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
         outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
         assert_eq!(

@@ -69,7 +69,7 @@ pub(super) enum AttemptError {
 /// granted.
 pub(super) struct NodeConnection {
     pub(super) connection: Connection,
-    pub(super) slots: Vec<Remote>,
+    pub(super) staging_slots: Vec<Remote>,
     endpoint: Endpoint,
     connected_at: Instant,
 }
@@ -126,7 +126,7 @@ impl EndpointSelector {
         let mut last_error = NodeConnectError::NoUsableEndpoint(advertised_endpoints.to_vec());
         for (index, endpoint) in ordered_endpoints.iter().copied().enumerate() {
             let attempt_timeout = self
-                .connect_timeout(endpoint, ordered_endpoints.get(index + 1).copied())
+                .attempt_timeout_for(endpoint, ordered_endpoints.get(index + 1).copied())
                 .scaled();
             let result = timeout(attempt_timeout, self.try_connect(endpoint, domain, hello)).await;
             match result.unwrap_or(Err(AttemptError::Timeout)) {
@@ -134,9 +134,9 @@ impl EndpointSelector {
                     self.log_endpoint_if_changed(&connection.endpoint, &usable_endpoints);
                     return Ok(connection);
                 }
-                Err(reason) => {
-                    self.record_failure(endpoint, reason.to_string());
-                    last_error = NodeConnectError::Failed(endpoint.clone(), reason);
+                Err(error) => {
+                    self.record_failure(endpoint, error.to_string());
+                    last_error = NodeConnectError::Failed(endpoint.clone(), error);
                 }
             }
         }
@@ -151,10 +151,10 @@ impl EndpointSelector {
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken_endpoint = self.recently_broken_endpoint();
         let is_broken = |endpoint: &Endpoint| {
-            broken_endpoint.is_some_and(|broken_endpoint| broken_endpoint.endpoint == *endpoint)
+            broken_endpoint.is_some_and(|broken| broken.endpoint == *endpoint)
         };
         let has_reconnect_failed =
-            broken_endpoint.is_some_and(|broken_endpoint| broken_endpoint.has_reconnect_failed);
+            broken_endpoint.is_some_and(|broken| broken.has_reconnect_failed);
         let has_failed = |endpoint: &&Endpoint| {
             self.has_failed_recently(endpoint) && (has_reconnect_failed || !is_broken(endpoint))
         };
@@ -173,7 +173,11 @@ impl EndpointSelector {
     }
 
     /// Returns the timeout for `endpoint`, given that `next_endpoint` is tried after it.
-    fn connect_timeout(&self, endpoint: &Endpoint, next_endpoint: Option<&Endpoint>) -> Duration {
+    fn attempt_timeout_for(
+        &self,
+        endpoint: &Endpoint,
+        next_endpoint: Option<&Endpoint>,
+    ) -> Duration {
         let is_alternative =
             |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
         let alternative_worked_recently = self
@@ -216,7 +220,7 @@ impl EndpointSelector {
 
     /// Tries to connect over another endpoint of the same provider, after `current_endpoint` has
     /// stopped responding.
-    pub(super) async fn fail_over(
+    pub(super) async fn try_fail_over(
         &mut self,
         current_endpoint: &Endpoint,
         advertised_endpoints: &[String],
@@ -252,7 +256,7 @@ impl EndpointSelector {
                         .retain(|(failed_endpoint, ..)| failed_endpoint != endpoint);
                     return Some(connection);
                 }
-                Err(reason) => self.record_failure(endpoint, reason.to_string()),
+                Err(error) => self.record_failure(endpoint, error.to_string()),
             }
         }
         None
@@ -287,7 +291,7 @@ impl EndpointSelector {
         let new_connection = finish_handshake(connection, current_endpoint, hello)
             .await
             .ok()?;
-        if new_connection.slots.len() > slot_count {
+        if new_connection.staging_slots.len() > slot_count {
             return Some(new_connection);
         }
         new_connection.connection.close().await;
@@ -443,7 +447,7 @@ async fn finish_handshake(
             Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
             Ok(FromNode::Slots { slots, .. }) => Ok(NodeConnection {
                 connection,
-                slots,
+                staging_slots: slots,
                 endpoint: endpoint.clone(),
                 connected_at: Instant::now(),
             }),
@@ -474,20 +478,22 @@ mod tests {
         let [unreachable_endpoint, reachable_endpoint, shm_endpoint] = &usable_endpoints;
         let mut selector = EndpointSelector::new(NodeId(1), 0, Duration::from_secs(3600));
         let full_timeout = CONNECT_TIMEOUT * 2;
-        let connection_plan = |selector: &EndpointSelector| {
-            let ordered_endpoints = selector.order_by_preference(&usable_endpoints);
-            let next_endpoints = ordered_endpoints
-                .iter()
-                .copied()
-                .skip(1)
-                .map(Some)
-                .chain([None]);
-            let timeouts = ordered_endpoints
-                .iter()
-                .zip(next_endpoints)
-                .map(|(endpoint, next_endpoint)| selector.connect_timeout(endpoint, next_endpoint));
-            (timeouts.collect::<Vec<_>>(), ordered_endpoints)
-        };
+        let connection_plan =
+            |selector: &EndpointSelector| {
+                let ordered_endpoints = selector.order_by_preference(&usable_endpoints);
+                let next_endpoints = ordered_endpoints
+                    .iter()
+                    .copied()
+                    .skip(1)
+                    .map(Some)
+                    .chain([None]);
+                let timeouts = ordered_endpoints.iter().zip(next_endpoints).map(
+                    |(endpoint, next_endpoint)| {
+                        selector.attempt_timeout_for(endpoint, next_endpoint)
+                    },
+                );
+                (timeouts.collect::<Vec<_>>(), ordered_endpoints)
+            };
         assert_eq!(
             connection_plan(&selector),
             (

@@ -43,7 +43,7 @@ const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {
-    id: NodeId,
+    node_id: NodeId,
     map_entry: Mutex<Node>,
     link: Mutex<Option<Arc<Link>>>,
     dormancy: Arc<Dormancy>,
@@ -60,14 +60,14 @@ impl Peer {
         starts_dormant: bool,
     ) -> Arc<Self> {
         let peer = Arc::new(Self {
-            id: node_id,
+            node_id,
             map_entry: Mutex::new(map_entry.clone()),
             link: Mutex::new(None),
             dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_count)),
             task: Mutex::new(None),
         });
         if starts_dormant {
-            peer.try_make_dormant(&nodes_state.credits);
+            peer.try_make_dormant(&nodes_state.credit_pool);
         }
         let task = tokio::spawn(keep_connected(peer.clone(), Arc::downgrade(nodes_state)));
         *peer.task.lock() = Some(task);
@@ -84,9 +84,9 @@ impl Peer {
 
     /// Makes the peer dormant. Returns `false`, and leaves it awake, if a request is waiting for
     /// the node's staging slots.
-    fn try_make_dormant(&self, credits: &CreditPool) -> bool {
+    fn try_make_dormant(&self, credit_pool: &CreditPool) -> bool {
         self.dormancy.mark_dormant();
-        let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
+        let is_dormant: bool = credit_pool.set_dormant(self.node_id, &self.dormancy);
         if !is_dormant {
             self.dormancy.mark_awake();
         }
@@ -101,7 +101,7 @@ impl Peer {
         self.map_entry.lock().state == NodeState::Up
     }
 
-    pub(super) fn update(&self, new_entry: &Node) {
+    pub(super) fn update_map_entry(&self, new_entry: &Node) {
         let mut current_entry = self.map_entry.lock();
         if *current_entry != *new_entry {
             current_entry.clone_from(new_entry);
@@ -110,15 +110,15 @@ impl Peer {
 
     /// Stops the peer and fails its requests. Returns its connection, if any, for the caller to
     /// close.
-    pub(super) fn shut_down(&self, credits: &Arc<CreditPool>) -> Option<Arc<Link>> {
+    pub(super) fn shut_down(&self, credit_pool: &Arc<CreditPool>) -> Option<Arc<Link>> {
         if let Some(task) = self.task.lock().take() {
             task.abort();
         }
         if self.dormancy.mark_awake() {
-            credits.handle_wake_failure(self.id);
+            credit_pool.handle_wake_failure(self.node_id);
         }
         let link = self.link.lock().take()?;
-        credits.handle_connection_closed(&link);
+        credit_pool.handle_connection_closed(&link);
         link.fail_all_requests();
         Some(link)
     }
@@ -128,7 +128,7 @@ impl Peer {
 /// weak reference to that state, so the task ends once the gateway has been dropped.
 struct PeerContext {
     domain: Domain,
-    credits: Arc<CreditPool>,
+    credit_pool: Arc<CreditPool>,
     hello: Hello,
     endpoint_rotation: usize,
     upgrade_interval: Duration,
@@ -140,13 +140,13 @@ impl PeerContext {
         let nodes_state = nodes_state.upgrade()?;
         Some(Self {
             domain: nodes_state.domain.clone(),
-            credits: nodes_state.credits.clone(),
+            credit_pool: nodes_state.credit_pool.clone(),
             hello: Hello {
                 cluster: nodes_state.config.cluster_id,
-                node: peer.id,
+                node: peer.node_id,
                 will_store: true,
             },
-            endpoint_rotation: nodes_state.endpoint_offset + peer.id.0 as usize,
+            endpoint_rotation: nodes_state.endpoint_offset + peer.node_id.0 as usize,
             upgrade_interval: nodes_state.config.endpoint_upgrade_interval,
             node_down_timeout: nodes_state.config.node_down_timeout,
         })
@@ -158,8 +158,11 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<NodesState>) {
     let Some(context) = PeerContext::new(&peer, &nodes_state) else {
         return;
     };
-    let mut selector =
-        EndpointSelector::new(peer.id, context.endpoint_rotation, context.upgrade_interval);
+    let mut selector = EndpointSelector::new(
+        peer.node_id,
+        context.endpoint_rotation,
+        context.upgrade_interval,
+    );
     drop(context);
     // Even a dormant node is connected once, after a random delay. This reveals whether it is
     // reachable before a request needs it.
@@ -196,14 +199,14 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<NodesState>) {
                     .await;
                 }
             }
-            Err(reason) => {
+            Err(error) => {
                 tracing::debug!(
-                    node = %peer.id,
-                    reason = reason.to_string(),
+                    node = %peer.node_id,
+                    reason = error.to_string(),
                     "failed to connect to the node"
                 );
                 if peer.dormancy.mark_awake() {
-                    context.credits.handle_wake_failure(peer.id);
+                    context.credit_pool.handle_wake_failure(peer.node_id);
                 }
             }
         }
@@ -226,35 +229,41 @@ async fn serve_connection(
     let (endpoint, connected_at, slot_count) = (
         node_connection.endpoint().clone(),
         node_connection.connected_at(),
-        node_connection.slots.len(),
+        node_connection.staging_slots.len(),
     );
-    let link = Arc::new(Link::new(peer.id, node_connection.connection, slot_count));
+    let link = Arc::new(Link::new(
+        peer.node_id,
+        node_connection.connection,
+        slot_count,
+    ));
     *peer.link.lock() = Some(link.clone());
-    context.credits.open(link.clone(), &node_connection.slots);
+    context
+        .credit_pool
+        .handle_connection_opened(link.clone(), &node_connection.staging_slots);
     peer.dormancy.mark_awake();
     let mut receive_loop = Box::pin(receive_messages(
         link.clone(),
-        context.credits.clone(),
+        context.credit_pool.clone(),
         nodes_state.clone(),
     ));
     let close_reason = tokio::select! {
         reason = &mut receive_loop => reason,
-        replacement = wait_for_replacement(peer, context, selector, &link, (&endpoint, slot_count)) => {
+        replacement = wait_for_better_connection(peer, context, selector, &link, (&endpoint, slot_count)) => {
             // Requests in flight complete on the old connection, and new ones use the new
             // connection.
             tokio::spawn(drain_and_close(link, receive_loop, context.node_down_timeout));
             return Some(replacement);
         }
-        () = wait_until_unused(peer, context, nodes_state, &link) => {
+        () = make_dormant_when_unused(peer, context, nodes_state, &link) => {
             peer.link.lock().take();
             tokio::spawn(drain_and_close(link, receive_loop, context.node_down_timeout));
             return None;
         }
     };
     peer.link.lock().take();
-    context.credits.handle_connection_closed(&link);
+    context.credit_pool.handle_connection_closed(&link);
     link.fail_all_requests();
-    tracing::info!(node = %peer.id, reason = close_reason, "connection to the node closed");
+    tracing::info!(node = %peer.node_id, reason = close_reason, "connection to the node closed");
     selector.record_disconnect(
         &endpoint,
         connected_at,
@@ -275,7 +284,7 @@ async fn serve_connection(
 /// A node grants slots only when a connection is opened, and other gateways may have held most of
 /// its slots at that time. Reconnecting may therefore yield more slots. Because that is not
 /// guaranteed, these attempts back off.
-async fn wait_for_replacement(
+async fn wait_for_better_connection(
     peer: &Peer,
     context: &PeerContext,
     selector: &mut EndpointSelector,
@@ -296,7 +305,7 @@ async fn wait_for_replacement(
             () = sleep_until(next_poll_at) => {}
             () = &mut unresponsive_future, if has_alternatives => {
                 unresponsive_future.set(wait_until_unresponsive(link, context.node_down_timeout));
-                if let Some(replacement) = selector.fail_over(current_endpoint, &advertised_endpoints, &context.domain, &context.hello).await {
+                if let Some(replacement) = selector.try_fail_over(current_endpoint, &advertised_endpoints, &context.domain, &context.hello).await {
                     return replacement;
                 }
                 continue;
@@ -334,7 +343,7 @@ async fn wait_for_replacement(
 
 /// Resolves once the link has been unused for `IDLE_TIMEOUT`, and makes the peer dormant. Never
 /// resolves in a cluster that is small enough to keep all nodes connected.
-async fn wait_until_unused(
+async fn make_dormant_when_unused(
     peer: &Peer,
     context: &PeerContext,
     nodes_state: &Weak<NodesState>,
@@ -347,7 +356,7 @@ async fn wait_until_unused(
             .map_or(0, |nodes_state| nodes_state.peers.read().len());
         if node_count > ALWAYS_CONNECTED_NODES_MAX
             && link.is_unused_for(IDLE_TIMEOUT)
-            && peer.try_make_dormant(&context.credits)
+            && peer.try_make_dormant(&context.credit_pool)
         {
             return;
         }
@@ -366,7 +375,7 @@ async fn wait_until_unresponsive(link: &Link, node_down_timeout: Duration) {
         sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
         if link.is_silent(node_down_timeout) {
             // Probe first, so that a hung disk is not mistaken for a dead connection.
-            link.probe();
+            link.send_probe();
             sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
             if link.is_silent(node_down_timeout) {
                 return;
@@ -382,18 +391,18 @@ async fn drain_and_close(
     receive_loop: impl Future<Output = String>,
     node_down_timeout: Duration,
 ) {
-    let drain = async {
+    let drain_future = async {
         // A writer may have acquired a credit just before the connection was replaced. Give it time
         // to use that credit.
         sleep(DRAIN_POLL_INTERVAL).await;
         while !link.is_idle() && !link.is_silent(node_down_timeout) {
-            link.probe();
+            link.send_probe();
             sleep(DRAIN_POLL_INTERVAL).await;
         }
     };
     tokio::select! {
         _ = receive_loop => {}
-        () = drain => {}
+        () = drain_future => {}
         () = sleep(DRAIN_TIMEOUT.scaled()) => {}
     }
     link.fail_all_requests();
@@ -404,7 +413,7 @@ async fn drain_and_close(
 /// Returns the reason.
 async fn receive_messages(
     link: Arc<Link>,
-    credits: Arc<CreditPool>,
+    credit_pool: Arc<CreditPool>,
     nodes_state: Weak<NodesState>,
 ) -> String {
     loop {
@@ -417,48 +426,26 @@ async fn receive_messages(
         };
         let latency = match FromNode::from_bytes(&message) {
             Ok(FromNode::Stored {
-                slot_index: slot,
+                slot_index,
                 result,
                 next_grant: next_slot_memory,
             }) => {
-                let latency = link.complete_store(slot, result);
-                credits.release_slot(&link, slot, next_slot_memory);
+                let latency = link.complete_store(slot_index, result);
+                credit_pool.release_slot(&link, slot_index, next_slot_memory);
                 latency
             }
             Ok(
-                message @ (FromNode::Fetched {
-                    request_id: request,
-                    ..
-                }
-                | FromNode::FetchedMany {
-                    request_id: request,
-                    ..
-                }
-                | FromNode::Verified {
-                    request_id: request,
-                    ..
-                }
-                | FromNode::Status {
-                    request_id: request,
-                    ..
-                }
-                | FromNode::Copies {
-                    request_id: request,
-                    ..
-                }
-                | FromNode::ClientAccess {
-                    request_id: request,
-                    ..
-                }
-                | FromNode::Topology {
-                    request_id: request,
-                    ..
-                }),
-            ) => link.complete_request(request, message),
-            Ok(FromNode::Delivered {
-                request_id: request,
-                result,
-            }) => link.complete_delivery(request, result),
+                message @ (FromNode::Fetched { request_id, .. }
+                | FromNode::FetchedMany { request_id, .. }
+                | FromNode::Verified { request_id, .. }
+                | FromNode::Status { request_id, .. }
+                | FromNode::Copies { request_id, .. }
+                | FromNode::DirectReadSupport { request_id, .. }
+                | FromNode::Topology { request_id, .. }),
+            ) => link.complete_request(request_id, message),
+            Ok(FromNode::Delivered { request_id, result }) => {
+                link.complete_delivery(request_id, result)
+            }
             Ok(FromNode::Slots { .. }) => {
                 return "protocol error: the node sent its list of staging slots twice".to_owned();
             }
@@ -582,7 +569,7 @@ mod tests {
         );
 
         let credits = nodes_state
-            .credits
+            .credit_pool
             .acquire_all(&[NodeId(1), NodeId(1)])
             .await;
         assert_eq!(
@@ -593,7 +580,11 @@ mod tests {
             (Ok(2), true)
         );
         assert!(
-            nodes_state.credits.acquire_all(&[NodeId(2)]).await.is_err(),
+            nodes_state
+                .credit_pool
+                .acquire_all(&[NodeId(2)])
+                .await
+                .is_err(),
             "an unreachable node must grant no slots"
         );
         assert!(unreachable_peer.link().is_none());
@@ -601,19 +592,23 @@ mod tests {
             sleep(Duration::from_millis(1)).await;
         }
 
-        assert!(reachable_peer.try_make_dormant(&nodes_state.credits));
-        reachable_peer.shut_down(&nodes_state.credits).unwrap();
+        assert!(reachable_peer.try_make_dormant(&nodes_state.credit_pool));
+        reachable_peer.shut_down(&nodes_state.credit_pool).unwrap();
         assert!(
-            nodes_state.credits.acquire_all(&[NodeId(1)]).await.is_err(),
+            nodes_state
+                .credit_pool
+                .acquire_all(&[NodeId(1)])
+                .await
+                .is_err(),
             "a peer that was shut down must grant no slots"
         );
     }
 
     #[test]
     fn slot_requests_back_off_but_never_stop() {
-        let request_polls: Vec<u64> = (1..=64)
+        let polls_with_request: Vec<u64> = (1..=64)
             .filter(|poll_count| should_request_slots(*poll_count))
             .collect();
-        assert_eq!(request_polls, [1, 2, 4, 8, 16, 32, 48, 64]);
+        assert_eq!(polls_with_request, [1, 2, 4, 8, 16, 32, 48, 64]);
     }
 }

@@ -47,7 +47,7 @@ impl RecentRejections {
     }
 
     /// Returns the disks that rejected a shard within `REJECTION_TTL`, with the reasons.
-    pub(super) fn unexpired_reasons(&self) -> BTreeMap<DiskId, RejectReason> {
+    pub(super) fn recent_rejections(&self) -> BTreeMap<DiskId, RejectReason> {
         let rejections = self.0.lock();
         let unexpired_rejections = rejections
             .iter()
@@ -69,7 +69,7 @@ mod tests {
         rejections.record_if_persistent(DiskId(2), ShardError::DiskOutOfService);
         rejections.record_if_persistent(DiskId(3), ShardError::Overloaded);
         assert_eq!(
-            rejections.unexpired_reasons(),
+            rejections.recent_rejections(),
             [
                 (DiskId(1), RejectReason::Full),
                 (DiskId(2), RejectReason::OutOfService)

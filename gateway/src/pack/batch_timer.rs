@@ -30,7 +30,7 @@ pub(super) struct BatchTimer {
     newest_batch_in_flight: Option<(u64, Instant)>,
     typical_latency: Duration,
     /// The number of objects that the next batch waits for, and the deadline of that wait.
-    linger: Option<(usize, Instant)>,
+    linger_target: Option<(usize, Instant)>,
 }
 
 impl Default for BatchTimer {
@@ -39,7 +39,7 @@ impl Default for BatchTimer {
             started_batch_count: 0,
             newest_batch_in_flight: None,
             typical_latency: INITIAL_LATENCY,
-            linger: None,
+            linger_target: None,
         }
     }
 }
@@ -48,7 +48,7 @@ impl BatchTimer {
     /// Returns the deadline for writing the `pending_count` pending objects, or `None` if they
     /// should be written now. Call this again when a batch finishes or more objects arrive.
     pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
-        let deadline = match (self.newest_batch_in_flight, self.linger) {
+        let deadline = match (self.newest_batch_in_flight, self.linger_target) {
             (Some((_, started_at)), _) => {
                 started_at + (LATE_FACTOR * self.typical_latency).min(BATCH_WAIT_MAX)
             }
@@ -80,7 +80,7 @@ impl BatchTimer {
         let latency = now - started_at;
         self.typical_latency = (self.typical_latency * (LATENCY_SMOOTHING_DIVISOR - 1) + latency)
             / LATENCY_SMOOTHING_DIVISOR;
-        self.linger = Some((
+        self.linger_target = Some((
             pending_count + object_count,
             now + self.typical_latency.min(latency) / LINGER_DIVISOR,
         ));

@@ -32,38 +32,38 @@ pub(super) struct PackLayout {
 
 /// Plans the layout of a stripe. Returns `None` if there is no data, or more than fits in a stripe.
 ///
-/// A single object gets the shape from `shapes` that takes the least disk space.
+/// A single object gets the shape from `allowed_shapes` that takes the least disk space.
 ///
 /// Several objects get a shard-aligned layout if it needs little padding, and takes no more space
 /// than separate stripes would. Otherwise they get a contiguous layout, in which a GET reads from
 /// one more node for each shard boundary that the object crosses.
 pub(super) fn plan_layout(
     object_lengths: &[usize],
-    shapes: &RangeInclusive<Shape>,
+    allowed_shapes: &RangeInclusive<Shape>,
 ) -> Option<PackLayout> {
-    let contiguous_layout = plan_contiguous(object_lengths, shapes)?;
+    let contiguous_layout = plan_contiguous(object_lengths, allowed_shapes)?;
     if object_lengths.len() == 1 {
         return Some(contiguous_layout);
     }
     let separate_stripes_bytes: usize = object_lengths
         .iter()
-        .map(|bytes| Shape::cheapest(shapes, *bytes).disk_bytes(*bytes))
+        .map(|bytes| Shape::cheapest(allowed_shapes, *bytes).disk_bytes(*bytes))
         .sum();
     let are_all_tiny = object_lengths
         .iter()
         .all(|bytes| *bytes <= stored_bytes(TINY_BYTES_MAX));
-    let widest_shape = *shapes.end();
+    let widest_shape = *allowed_shapes.end();
     let max_disk_bytes = if are_all_tiny {
         TINY_ALIGNED_SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
-        let encoded_bytes = object_lengths.iter().sum::<usize>() * widest_shape.total_shards()
-            / widest_shape.data_shards();
+        let encoded_bytes = object_lengths.iter().sum::<usize>() * widest_shape.total_shard_count()
+            / widest_shape.data_shard_count();
         encoded_bytes + encoded_bytes / NON_TINY_PADDING_DIVISOR
     };
     let max_disk_bytes = max_disk_bytes.min(separate_stripes_bytes);
     // Use at most one data shard per object, because further shards would hold only padding.
     let aligned_shape = Shape::new(object_lengths.len()).map_or(widest_shape, |shape| {
-        shape.clamp(*shapes.start(), widest_shape)
+        shape.clamp(*allowed_shapes.start(), widest_shape)
     });
     let aligned_layout = plan_shard_aligned(object_lengths, aligned_shape)
         .filter(|layout| disk_bytes(layout.geometry) <= max_disk_bytes);
@@ -75,7 +75,10 @@ fn disk_bytes(geometry: StripeGeometry) -> usize {
     geometry.shape.disk_bytes(geometry.data_bytes)
 }
 
-fn plan_contiguous(object_lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<PackLayout> {
+fn plan_contiguous(
+    object_lengths: &[usize],
+    allowed_shapes: &RangeInclusive<Shape>,
+) -> Option<PackLayout> {
     let mut end = 0;
     let ranges = object_lengths.iter().map(|bytes| {
         end += bytes;
@@ -83,26 +86,26 @@ fn plan_contiguous(object_lengths: &[usize], shapes: &RangeInclusive<Shape>) -> 
     });
     let ranges = ranges.collect();
     Some(PackLayout {
-        geometry: StripeGeometry::with_shape(end, Shape::cheapest(shapes, end))?,
+        geometry: StripeGeometry::with_shape(end, Shape::cheapest(allowed_shapes, end))?,
         ranges,
     })
 }
 
 /// Places the objects longest first, each in the least full shard.
 fn plan_shard_aligned(object_lengths: &[usize], shape: Shape) -> Option<PackLayout> {
-    let mut indexes_by_length: Vec<usize> = (0..object_lengths.len()).collect();
-    indexes_by_length
+    let mut indexes_longest_first: Vec<usize> = (0..object_lengths.len()).collect();
+    indexes_longest_first
         .sort_by_key(|object_index| std::cmp::Reverse(object_lengths.get(*object_index)));
-    let mut used_bytes_by_shard = vec![0; shape.data_shards()];
+    let mut used_bytes_by_shard = vec![0; shape.data_shard_count()];
     let mut shard_and_range_by_object = vec![(0, 0..0); object_lengths.len()];
-    for object_index in indexes_by_length {
-        let (shard_index, end) = used_bytes_by_shard
+    for object_index in indexes_longest_first {
+        let (shard_index, shard_used_bytes) = used_bytes_by_shard
             .iter_mut()
             .enumerate()
-            .min_by_key(|(_, fill)| **fill)?;
-        let start = *end;
-        *end += object_lengths.get(object_index)?;
-        *shard_and_range_by_object.get_mut(object_index)? = (shard_index, start..*end);
+            .min_by_key(|(_, used_bytes)| **used_bytes)?;
+        let start = *shard_used_bytes;
+        *shard_used_bytes += object_lengths.get(object_index)?;
+        *shard_and_range_by_object.get_mut(object_index)? = (shard_index, start..*shard_used_bytes);
     }
     let max_used_bytes = used_bytes_by_shard.into_iter().max()?;
     let shard_bytes = max_used_bytes
@@ -116,7 +119,7 @@ fn plan_shard_aligned(object_lengths: &[usize], shape: Shape) -> Option<PackLayo
         .map(to_stripe_range)
         .collect();
     Some(PackLayout {
-        geometry: StripeGeometry::with_shape(shape.data_shards() * shard_bytes, shape)?,
+        geometry: StripeGeometry::with_shape(shape.data_shard_count() * shard_bytes, shape)?,
         ranges,
     })
 }
@@ -141,8 +144,8 @@ mod tests {
                 )
                 .unwrap();
                 assert_eq!(
-                    layout.geometry.shape.data_shards(),
-                    object_count.min(widest_shape.data_shards())
+                    layout.geometry.shape.data_shard_count(),
+                    object_count.min(widest_shape.data_shard_count())
                 );
                 assert_eq!(shard_counts_per_object(&layout), vec![1; object_count]);
             }

@@ -14,18 +14,18 @@ use crate::stripe::{StripeBuilder, StripeError};
 use std::sync::atomic::Ordering;
 use tenfour_encryption::{ExtentEncryptor, PACKAGE_PLAINTEXT_BYTES, TRAILER_BYTES};
 use tenfour_erasure::geometry::StripeGeometry;
-use tenfour_ops::transfer::{Source, SourceError, WriteError};
+use tenfour_ops::transfer::{ObjectSource, SourceError, WriteError};
 use tenfour_rdma::Buffer;
 use tokio::time::Instant;
 
 impl StripePlanner {
-    /// Like [`StripePlanner::fill`], for an encrypted object. Also feeds the plaintext to
+    /// Like [`StripePlanner::fill_stripe`], for an encrypted object. Also feeds the plaintext to
     /// `etag_hasher`.
     pub(super) async fn fill_encrypted(
         &mut self,
         gateway_state: &GatewayState,
         (buffers, geometry): (Vec<Buffer>, StripeGeometry),
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
         mut encryptor: ExtentEncryptor,
         etag_hasher: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
@@ -34,12 +34,12 @@ impl StripePlanner {
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         let planned_bytes = self.object_bytes_fitting_in(geometry.data_bytes);
         let mut ciphertext_scratch = Vec::new(); // For packages that span two shards.
-        let (started_at, mut filled_bytes, mut ends_early) = (Instant::now(), 0, false);
-        while filled_bytes < planned_bytes && !ends_early {
+        let (started_at, mut filled_bytes, mut stripe_ends_early) = (Instant::now(), 0, false);
+        while filled_bytes < planned_bytes && !stripe_ends_early {
             let (package_bytes, mut received_bytes) =
                 (PACKAGE_PLAINTEXT_BYTES.min(planned_bytes - filled_bytes), 0);
             let mut package = memory.encrypt_buffers.take(package_bytes);
-            while received_bytes < package_bytes && !ends_early {
+            while received_bytes < package_bytes && !stripe_ends_early {
                 let read_bytes = source
                     .read(package.unfilled_space(package_bytes - received_bytes))
                     .await?;
@@ -48,7 +48,7 @@ impl StripePlanner {
                 }
                 package.mark_filled(read_bytes);
                 received_bytes += read_bytes;
-                ends_early = filled_bytes + received_bytes < planned_bytes
+                stripe_ends_early = filled_bytes + received_bytes < planned_bytes
                     && (self.is_source_exhausted(source, filled_bytes + received_bytes)
                         || self
                             .wait_for_data_or_end_early(memory, geometry, started_at, source)
@@ -56,7 +56,7 @@ impl StripePlanner {
             }
             filled_bytes += received_bytes;
             let (is_last_package, ciphertext_bytes) = (
-                ends_early || filled_bytes == planned_bytes,
+                stripe_ends_early || filled_bytes == planned_bytes,
                 received_bytes + TRAILER_BYTES,
             );
             if let Some(destination) = builder.unfilled_space().get_mut(..ciphertext_bytes) {
@@ -76,9 +76,9 @@ impl StripePlanner {
                 .await
                 .map_err(log_internal_error)?;
         }
-        if ends_early {
+        if stripe_ends_early {
             builder = builder
-                .truncate()
+                .shrink_to_filled()
                 .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         }
         gateway_state

@@ -7,13 +7,13 @@
 //! no client has to be rejected for being slow.
 
 use super::log_internal_error;
-use crate::memory::Memory;
+use crate::memory::MemoryAllocator;
 use crate::stripe::{StripeBuilder, StripeError};
 use std::pin::pin;
 use std::time::Duration;
 use tenfour_encryption::{plaintext_bytes, stored_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
-use tenfour_ops::transfer::{Source, SourceError, WriteError};
+use tenfour_ops::transfer::{ObjectSource, SourceError, WriteError};
 use tenfour_rdma::Buffer;
 use tenfour_types::Shape;
 use tokio::time::{Instant, timeout};
@@ -60,13 +60,17 @@ impl StripePlanner {
     }
 
     /// Whether the source ends after `filled_bytes` bytes of the current stripe.
-    pub(super) fn is_source_exhausted(&self, source: &dyn Source, filled_bytes: usize) -> bool {
+    pub(super) fn is_source_exhausted(
+        &self,
+        source: &dyn ObjectSource,
+        filled_bytes: usize,
+    ) -> bool {
         self.consumed_bytes + filled_bytes as u64 == source.size()
     }
 
     /// Returns the next stripe's geometry, or `None` if no data remains.
-    pub(super) fn plan_next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
-        let max_bytes = if self.must_cut_short_after_evicting(memory) {
+    pub(super) fn plan_next_stripe(&self, memory: &MemoryAllocator) -> Option<StripeGeometry> {
+        let max_bytes = if self.evict_and_check_scarcity(memory) {
             self.bytes_per_grace_period
         } else {
             self.shape.data_bytes_max()
@@ -96,7 +100,7 @@ impl StripePlanner {
     ///
     /// Once the request has `SHORT_STRIPES_MAX` short stripes, this evicts nothing and returns
     /// false.
-    fn must_cut_short_after_evicting(&self, memory: &Memory) -> bool {
+    fn evict_and_check_scarcity(&self, memory: &MemoryAllocator) -> bool {
         self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
@@ -104,16 +108,16 @@ impl StripePlanner {
     /// instead. It must be if the grace period has passed and memory is scarce.
     pub(super) async fn wait_for_data_or_end_early(
         &self,
-        memory: &Memory,
+        memory: &MemoryAllocator,
         geometry: StripeGeometry,
         started_at: Instant,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<bool, SourceError> {
-        let mut ready_future = pin!(source.ready());
+        let mut ready_future = pin!(source.wait_for_data());
         loop {
             let is_overdue = started_at.elapsed() >= memory.slow_client_grace_period()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
-            if is_overdue && self.must_cut_short_after_evicting(memory) {
+            if is_overdue && self.evict_and_check_scarcity(memory) {
                 return Ok(true);
             }
             if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {
@@ -124,12 +128,12 @@ impl StripePlanner {
 
     /// Fills a stripe from the source, until the stripe is full or is cut short, or the source
     /// ends.
-    pub(super) async fn fill(
+    pub(super) async fn fill_stripe(
         &mut self,
-        memory: &Memory,
+        memory: &MemoryAllocator,
         buffers: Vec<Buffer>,
         geometry: StripeGeometry,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<StripeBuilder, WriteError> {
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
@@ -148,7 +152,7 @@ impl StripePlanner {
                         .await?)
             {
                 builder = builder
-                    .truncate()
+                    .shrink_to_filled()
                     .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
             }
         }

@@ -2,7 +2,7 @@
 //! enters a stripe, because the stripe is shared with other objects. The step numbers are those of
 //! the general PUT protocol in [`super`], but the steps run in a different order.
 
-use super::{DurableData, Source};
+use super::{DurableData, ObjectSource};
 use crate::etag::EtagOptions;
 use crate::failpoints;
 use crate::gateway::Gateway;
@@ -17,10 +17,10 @@ impl Gateway {
     pub(super) async fn write_small(
         &self,
         group: MetaGroupId,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
         mut small_object: SmallObject,
     ) -> Result<(BodySummary, DurableData), WriteError> {
-        let gateway_state = &self.shared;
+        let gateway_state = &self.state;
 
         // 2. Receive all data into the object's own buffer, so that a slow client delays only
         //    itself. A crash leaves nothing.
@@ -29,7 +29,7 @@ impl Gateway {
             gateway_state
                 .counters
                 .receive
-                .measure(receive_into(&mut small_object, source)),
+                .time_future(receive_into(&mut small_object, source)),
         )
         .await?;
         failpoints::trigger(failpoints::RECEIVED);
@@ -41,7 +41,7 @@ impl Gateway {
             EtagOptions::for_source(source),
             &gateway_state.counters,
         );
-        let summary = source.finish(digests).await?;
+        let body_summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
 
         // Steps 1 and 3 to 6: pack the data into a stripe, and make the stripe durable. The stripe
@@ -50,7 +50,7 @@ impl Gateway {
         let write_future = gateway_state
             .counters
             .fanout
-            .measure(self.packer.write(group, small_object).wait());
+            .time_future(self.packer.write(group, small_object).wait_until_durable());
         let packed_object = trace::with_span("write stripe", write_future).await?;
 
         // The caller runs step 7, the commit. One command checks the precondition, and commits the
@@ -61,18 +61,19 @@ impl Gateway {
         // remain as garbage. After a crash, each committed object is complete, and the row exists
         // if any object was committed.
         let PackedObject {
-            stripe_ticket: ticket,
-            stripe_row: row,
+            stripe_ticket,
+            stripe_row,
             extent,
             transports,
             batch,
         } = packed_object;
-        let (stripe_tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
+        let (stripe_tickets, stripe_rows, extents) =
+            (vec![stripe_ticket], vec![stripe_row], vec![extent]);
         Ok((
-            summary,
+            body_summary,
             DurableData {
                 stripe_tickets,
-                rows,
+                stripe_rows,
                 extents,
                 transports,
                 batch: Some(batch),
@@ -84,15 +85,15 @@ impl Gateway {
 /// Fills the object's buffer completely from the source.
 async fn receive_into(
     small_object: &mut SmallObject,
-    source: &mut dyn Source,
+    source: &mut dyn ObjectSource,
 ) -> Result<(), SourceError> {
-    let mut unfilled_bytes = small_object.bytes.as_mut_slice();
-    while !unfilled_bytes.is_empty() {
-        let read_bytes = source.read(unfilled_bytes).await?;
+    let mut unfilled_space = small_object.bytes.as_mut_slice();
+    while !unfilled_space.is_empty() {
+        let read_bytes = source.read(unfilled_space).await?;
         if read_bytes == 0 {
             return Err(SourceError::Truncated);
         }
-        unfilled_bytes = unfilled_bytes.get_mut(read_bytes..).unwrap_or_default();
+        unfilled_space = unfilled_space.get_mut(read_bytes..).unwrap_or_default();
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Coalesces concurrent identical queries. Queries are identical if they have the same key, of type
 //! `K`. `A` is the type of the response.
 //!
-//! The first `IN_FLIGHT_MAX` callers send their own queries immediately. Callers that arrive while
+//! The first `QUERIES_IN_FLIGHT_MAX` callers send their own queries immediately. Callers that arrive while
 //! those queries are in flight wait for one *shared query*, which is sent as soon as an earlier
 //! query completes.
 //!
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 /// Maximum number of identical queries in flight. With a higher limit, callers wait less for a
 /// shared query, but more queries are sent. With a limit of one, even two concurrent callers would
 /// have to wait for each other.
-const IN_FLIGHT_MAX: usize = 4;
+const QUERIES_IN_FLIGHT_MAX: usize = 4;
 /// A caller that receives no shared response within this time sends its own query.
 const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -31,7 +31,7 @@ pub(super) struct Coalescer<K: Hash + Eq, A> {
 }
 
 /// A future for the response to a shared query. Resolves to `None` if the query failed.
-type SharedResponse<A> = Shared<BoxFuture<'static, Option<A>>>;
+type SharedResponseFuture<A> = Shared<BoxFuture<'static, Option<A>>>;
 
 /// The queries in flight for one key, and the shared query that will be sent next.
 struct KeyState<K: Hash + Eq, A> {
@@ -45,7 +45,7 @@ struct KeyState<K: Hash + Eq, A> {
 /// response.
 struct SharedQuery<K: Hash + Eq, A> {
     permit_sender: oneshot::Sender<QueryPermit<K, A>>,
-    response_future: SharedResponse<A>,
+    response_future: SharedResponseFuture<A>,
 }
 
 /// Permission to have one query in flight. When it is dropped, it passes to the waiting shared
@@ -57,7 +57,7 @@ struct QueryPermit<K: Hash + Eq, A> {
 
 enum Admission<K: Hash + Eq, A> {
     SendOwnQuery(QueryPermit<K, A>),
-    JoinSharedQuery(SharedResponse<A>),
+    JoinSharedQuery(SharedResponseFuture<A>),
 }
 
 impl<K: Hash + Eq, A> Default for Coalescer<K, A> {
@@ -88,14 +88,12 @@ where
             Admission::SendOwnQuery(permit) => {
                 let result: Result<A, E> = send_query().await;
                 drop(permit);
-                result.map(|result| (result, false))
+                result.map(|response| (response, false))
             }
             Admission::JoinSharedQuery(response_future) => {
                 match timeout(SHARED_RESPONSE_TIMEOUT.scaled(), response_future).await {
-                    Ok(Some(response_future)) => Ok((response_future, true)),
-                    _ => send_query()
-                        .await
-                        .map(|response_future| (response_future, false)),
+                    Ok(Some(response)) => Ok((response, true)),
+                    _ => send_query().await.map(|response| (response, false)),
                 }
             }
         }
@@ -107,7 +105,7 @@ where
     {
         let mut state_by_key = self.state_by_key.lock();
         let key: Arc<K> = match state_by_key.get_mut(&key) {
-            Some(state) if state.in_flight_count >= IN_FLIGHT_MAX => {
+            Some(state) if state.in_flight_count >= QUERIES_IN_FLIGHT_MAX => {
                 let next_query: &SharedQuery<K, A> = state
                     .next_query
                     .get_or_insert_with(|| SharedQuery::new(send_query()));
@@ -173,14 +171,14 @@ impl<K: Hash + Eq, A> Drop for QueryPermit<K, A> {
         // immediately, which takes the lock again.
         if let Some(SharedQuery {
             permit_sender,
-            response_future: response,
+            response_future,
         }) = next_query
         {
             drop(permit_sender.send(Self {
                 coalescer: Arc::clone(&self.coalescer),
                 key: Arc::clone(&self.key),
             }));
-            drop(response);
+            drop(response_future);
         }
     }
 }
@@ -234,23 +232,23 @@ mod tests {
     #[tokio::test]
     async fn thousand_concurrent_callers_send_five_queries() {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
-        let callers = (0..1000).map(|_| {
+        let caller_tasks = (0..1000).map(|_| {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         });
-        let callers: Vec<_> = callers.collect();
+        let caller_tasks: Vec<_> = caller_tasks.collect();
         yield_to_tasks().await;
-        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64);
+        assert_eq!(service.sent_count(), QUERIES_IN_FLIGHT_MAX as u64);
         service.gate.add_permits(10);
-        let responses = join_all(callers)
+        let responses = join_all(caller_tasks)
             .await
             .into_iter()
             .map(|response| response.unwrap().unwrap());
         assert_eq!(
             responses.filter(|(_, is_shared)| *is_shared).count(),
-            1000 - IN_FLIGHT_MAX
+            1000 - QUERIES_IN_FLIGHT_MAX
         );
-        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
+        assert_eq!(service.sent_count(), QUERIES_IN_FLIGHT_MAX as u64 + 1);
         assert!(
             coalescer.state_by_key.lock().is_empty(),
             "no entries should remain"
@@ -264,14 +262,14 @@ mod tests {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.send_or_join(key, || service.respond()).await })
         };
-        let mut callers: Vec<_> = (0..20).map(|_| spawn_caller("hot")).collect();
+        let mut caller_tasks: Vec<_> = (0..20).map(|_| spawn_caller("hot")).collect();
         yield_to_tasks().await;
-        callers.push(spawn_caller("cold"));
+        caller_tasks.push(spawn_caller("cold"));
         yield_to_tasks().await;
-        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
+        assert_eq!(service.sent_count(), QUERIES_IN_FLIGHT_MAX as u64 + 1);
         service.gate.add_permits(10);
         assert!(
-            join_all(callers)
+            join_all(caller_tasks)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())
@@ -291,7 +289,7 @@ mod tests {
             }
             Ok::<u64, ()>(value_read)
         };
-        let readers = (0..64).map(|_| {
+        let reader_tasks = (0..64).map(|_| {
             let (coalescer, register) = (coalescer.clone(), register.clone());
             tokio::spawn(async move {
                 let mut shared_count = 0;
@@ -310,7 +308,7 @@ mod tests {
                 shared_count
             })
         });
-        let shared_count: u64 = join_all(readers)
+        let shared_count: u64 = join_all(reader_tasks)
             .await
             .into_iter()
             .map(Result::unwrap)
@@ -325,21 +323,21 @@ mod tests {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         };
-        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
+        let initial_callers: Vec<_> = (0..QUERIES_IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
-        let mut waiters: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
+        let mut waiting_callers: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
         // Cancel two of the callers that wait for the shared query: one before the query starts,
         // and one while it is in flight.
-        waiters.remove(0).abort();
+        waiting_callers.remove(0).abort();
         initial_callers.iter().for_each(JoinHandle::abort);
         yield_to_tasks().await;
-        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64 + 1);
-        waiters.remove(0).abort();
+        assert_eq!(service.sent_count(), QUERIES_IN_FLIGHT_MAX as u64 + 1);
+        waiting_callers.remove(0).abort();
         yield_to_tasks().await;
         service.gate.add_permits(1);
         assert!(
-            join_all(waiters)
+            join_all(waiting_callers)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().unwrap().1)
@@ -349,7 +347,7 @@ mod tests {
         // The shared query fails, and each of its callers sends its own query.
         let query_count = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
-        let callers = (0..IN_FLIGHT_MAX + 5).map(|_| {
+        let caller_tasks = (0..QUERIES_IN_FLIGHT_MAX + 5).map(|_| {
             let (coalescer, query_count, gate) =
                 (coalescer.clone(), query_count.clone(), gate.clone());
             tokio::spawn(async move {
@@ -358,7 +356,7 @@ mod tests {
                     async move {
                         gate.acquire().await.unwrap().forget();
                         let sequence_number = query_count.fetch_add(1, Ordering::SeqCst);
-                        if sequence_number == IN_FLIGHT_MAX as u64 {
+                        if sequence_number == QUERIES_IN_FLIGHT_MAX as u64 {
                             Err(())
                         } else {
                             Ok(sequence_number)
@@ -368,11 +366,11 @@ mod tests {
                 coalescer.send_or_join("hot", send_query).await
             })
         });
-        let callers: Vec<_> = callers.collect();
+        let caller_tasks: Vec<_> = caller_tasks.collect();
         yield_to_tasks().await;
         gate.add_permits(100);
         assert!(
-            join_all(callers)
+            join_all(caller_tasks)
                 .await
                 .into_iter()
                 .all(|response| response.unwrap().is_ok())
@@ -387,13 +385,13 @@ mod tests {
             let (coalescer, service) = (coalescer.clone(), service.clone());
             tokio::spawn(async move { coalescer.send_or_join("hot", || service.respond()).await })
         };
-        let initial_callers: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
+        let initial_callers: Vec<_> = (0..QUERIES_IN_FLIGHT_MAX).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
-        let waiters: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
+        let waiting_callers: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
-        waiters.iter().for_each(JoinHandle::abort);
+        waiting_callers.iter().for_each(JoinHandle::abort);
         yield_to_tasks().await;
-        service.gate.add_permits(IN_FLIGHT_MAX);
+        service.gate.add_permits(QUERIES_IN_FLIGHT_MAX);
         assert!(
             join_all(initial_callers)
                 .await
@@ -401,6 +399,6 @@ mod tests {
                 .all(|response| response.unwrap().is_ok())
         );
         assert!(coalescer.state_by_key.lock().is_empty());
-        assert_eq!(service.sent_count(), IN_FLIGHT_MAX as u64);
+        assert_eq!(service.sent_count(), QUERIES_IN_FLIGHT_MAX as u64);
     }
 }

@@ -12,7 +12,7 @@ mod reads;
 pub(crate) use reads::SharedRead;
 
 use crate::gather::GatherError;
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::shared::GatewayState;
 use coalescer::Coalescer;
 use reads::InFlightReads;
@@ -49,15 +49,15 @@ impl Hash for LookupKey {
             IndexQuery::ObjectPart {
                 bucket,
                 key,
-                number,
-            } => (bucket, key, number).hash(state),
+                part_position,
+            } => (bucket, key, part_position).hash(state),
             IndexQuery::Version {
                 bucket,
                 key,
                 range,
-                part,
+                part_position,
                 ..
-            } => (bucket, key, range, part).hash(state),
+            } => (bucket, key, range, part_position).hash(state),
             _ => self.group.hash(state),
         }
     }
@@ -113,15 +113,15 @@ impl SingleFlight {
 
     /// Starts reading a range of a stripe, like [`Gather::start`](crate::gather::Gather::start),
     /// but shares the read with concurrent readers of the same range.
-    pub(crate) async fn read(
+    pub(crate) async fn start_read(
         &self,
         gateway_state: &Arc<GatewayState>,
-        user_flow: Flow,
+        user_flow: UserFlow,
         stripe_row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
     ) -> Result<Option<SharedRead>, GatherError> {
-        let shared_read = SharedRead::start(
+        let shared_read = SharedRead::join_or_start(
             &self.in_flight_reads,
             gateway_state,
             user_flow,

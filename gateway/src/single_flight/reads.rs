@@ -6,7 +6,7 @@
 
 use crate::cache::StripeRange;
 use crate::gather::{Gather, GatherError};
-use crate::memory::Flow;
+use crate::memory::UserFlow;
 use crate::shared::GatewayState;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -45,7 +45,7 @@ pub(crate) struct SharedRead {
 struct ReadSpec {
     in_flight_reads: Arc<InFlightReads>,
     gateway_state: Arc<GatewayState>,
-    user_flow: Flow,
+    user_flow: UserFlow,
     stripe_row: Arc<StripeRow>,
     range: Range<usize>,
 }
@@ -56,11 +56,11 @@ impl SharedRead {
     /// If `may_wait_for_resources` is true, a new read starts when it is first awaited. If it is
     /// false, the read is a read-ahead and starts now. Returns `None` if a read-ahead would have to
     /// wait for memory or connections.
-    pub(super) async fn start(
+    pub(super) async fn join_or_start(
         in_flight_reads: &Arc<InFlightReads>,
         gateway_state: &Arc<GatewayState>,
-        user_flow: Flow,
-        row: &Arc<StripeRow>,
+        user_flow: UserFlow,
+        stripe_row: &Arc<StripeRow>,
         range: Range<usize>,
         may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
@@ -68,7 +68,7 @@ impl SharedRead {
             in_flight_reads: in_flight_reads.clone(),
             gateway_state: gateway_state.clone(),
             user_flow,
-            stripe_row: row.clone(),
+            stripe_row: stripe_row.clone(),
             range,
         };
         if let Some(read_future) = spec.find_in_flight() {
@@ -87,12 +87,18 @@ impl SharedRead {
             false
                 if !gateway_state
                     .nodes
-                    .try_wake_stripe_nodes(&gateway_state.metadata.map(), row) =>
+                    .try_wake_stripe_nodes(&gateway_state.metadata.map(), stripe_row) =>
             {
                 return Ok(None);
             }
-            false => match Gather::start(gateway_state, user_flow, row, spec.range.clone(), false)
-                .await?
+            false => match Gather::start(
+                gateway_state,
+                user_flow,
+                stripe_row,
+                spec.range.clone(),
+                false,
+            )
+            .await?
             {
                 None => return Ok(None),
                 started_gather => started_gather,
@@ -113,7 +119,7 @@ impl SharedRead {
     }
 
     /// Waits for the data, and returns its chunks in byte order. Cancel-safe.
-    pub(crate) async fn finish(&mut self) -> GatherResult {
+    pub(crate) async fn wait_for_data(&mut self) -> GatherResult {
         let first_awaited_at: Instant = *self.first_awaited_at.get_or_insert_with(Instant::now);
         loop {
             let result: GatherResult = self.read_future.clone().await;
@@ -168,20 +174,20 @@ impl ReadSpec {
                 range_key,
             },
         );
-        let (user_flow, row, range) = (self.user_flow, self.stripe_row, self.range);
+        let (user_flow, stripe_row, range) = (self.user_flow, self.stripe_row, self.range);
         let read_future = async move {
             let _registration: RegistrationGuard = registration;
             let gather: Option<Gather> = match started_gather {
                 None => {
                     gateway_state
                         .nodes
-                        .wake_stripe_nodes(&gateway_state.metadata.map(), &row)
+                        .wake_stripe_nodes(&gateway_state.metadata.map(), &stripe_row)
                         .await;
-                    Gather::start(&gateway_state, user_flow, &row, range, true).await?
+                    Gather::start(&gateway_state, user_flow, &stripe_row, range, true).await?
                 }
                 started_gather => started_gather,
             };
-            gather.ok_or(GatherError::Overloaded)?.finish().await
+            gather.ok_or(GatherError::Overloaded)?.wait_for_data().await
         };
         let read_future: future::Shared<ReadFuture> = read_future.boxed().shared();
         if let Some(weak_future) = read_future.downgrade() {

@@ -60,7 +60,7 @@ impl IncrementalEncoder {
             .shard_buffers
             .iter_mut()
             .enumerate()
-            .take(geometry.shape.data_shards())
+            .take(geometry.shape.data_shard_count())
         {
             let padding = payload_mut(geometry, shard_index, buffer)
                 .get_mut(geometry.shard_data_range(shard_index).len()..);
@@ -78,7 +78,7 @@ impl IncrementalEncoder {
     /// Encodes the next chunk, and returns whether more remain.
     fn encode_next_chunk(&mut self, codec: &dyn Codec) -> Result<bool, StripeError> {
         let geometry = self.builder.geometry;
-        let max_bytes = if codec.takes_whole_stripes() {
+        let max_chunk_bytes = if codec.takes_whole_stripes() {
             geometry.shard_bytes
         } else {
             CHUNK_BYTES
@@ -86,28 +86,28 @@ impl IncrementalEncoder {
         let chunk_range = self.encoded_bytes_per_shard
             ..geometry
                 .shard_bytes
-                .min(self.encoded_bytes_per_shard + max_bytes);
-        let shards = self.builder.shard_buffers.iter_mut().enumerate();
-        let mut chunks = shards.map(|(buffer_position, buffer)| {
+                .min(self.encoded_bytes_per_shard + max_chunk_bytes);
+        let shard_buffers = self.builder.shard_buffers.iter_mut().enumerate();
+        let mut chunks = shard_buffers.map(|(buffer_position, buffer)| {
             payload_mut(geometry, buffer_position, buffer)
                 .get_mut(chunk_range.clone())
                 .unwrap_or_default()
         });
-        let mut data: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
-        for (data_entry, chunk) in data
+        let mut data_chunks: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
+        for (data_entry, chunk) in data_chunks
             .iter_mut()
-            .take(geometry.shape.data_shards())
+            .take(geometry.shape.data_shard_count())
             .zip(chunks.by_ref())
         {
             *data_entry = chunk;
         }
-        let mut parity: [&mut [u8]; PARITY_SHARDS] =
+        let mut parity_chunks: [&mut [u8]; PARITY_SHARDS] =
             array::from_fn(|_| chunks.next().unwrap_or_default());
         encode_shortened(
             codec,
             geometry.shape,
-            &data,
-            &mut parity,
+            &data_chunks,
+            &mut parity_chunks,
             Some(&mut self.chunk_checksums),
         )?;
         for (shard_checksums, chunk_checksums) in self
@@ -130,7 +130,7 @@ impl IncrementalEncoder {
         let Self {
             builder:
                 StripeBuilder {
-                    shard_buffers: shards,
+                    shard_buffers,
                     geometry,
                     ..
                 },
@@ -138,13 +138,17 @@ impl IncrementalEncoder {
             ..
         } = self;
         let mut digests = [StripeRow::OMITTED_DIGEST; TOTAL_SHARDS];
-        for index in geometry.shape.shards() {
-            let checksums = &block_checksums[index.get()];
-            digests[index.get()] =
-                shard_digest(stripe_id, index, geometry.shard_bytes as u32, checksums);
+        for shard_index in geometry.shape.shards() {
+            let checksums = &block_checksums[shard_index.get()];
+            digests[shard_index.get()] = shard_digest(
+                stripe_id,
+                shard_index,
+                geometry.shard_bytes as u32,
+                checksums,
+            );
         }
         EncodedStripe {
-            shard_buffers: shards,
+            shard_buffers,
             geometry,
             block_checksums,
             stripe_id,

@@ -25,15 +25,15 @@ use tenfour_types::native::{Operation, Request, ToClient, ToGateway};
 const ROOT_CREDENTIALS: (&str, &str) = ("root", "secret");
 const READER_CREDENTIALS: (&str, &str) = ("reader", "the-secret-of-the-reader");
 
-struct Fixture {
+struct BatchFixture {
     cluster: Cluster,
     gateway: Gateway,
     rdma_server: RdmaTestServer,
     http_address: SocketAddr,
-    audit: AuditLog,
+    audit_log: AuditLog,
 }
 
-impl Fixture {
+impl BatchFixture {
     async fn start() -> Self {
         Self::start_with_nodes(14).await
     }
@@ -42,9 +42,9 @@ impl Fixture {
         scale_timeouts();
         let cluster = Cluster::start(node_count, 1).await;
         let gateway = cluster.start_gateway().await;
-        let audit = AuditLog::default().with_recent_requests();
-        let server = RdmaTestServer::start(gateway.clone(), |config| {
-            config.audit = audit.clone();
+        let audit_log = AuditLog::default().with_recent_requests();
+        let rdma_server = RdmaTestServer::start(gateway.clone(), |config| {
+            config.audit = audit_log.clone();
             config.request_counters = gateway.counters().requests.clone();
         })
         .await;
@@ -52,9 +52,9 @@ impl Fixture {
         Self {
             cluster,
             gateway,
-            rdma_server: server,
+            rdma_server,
             http_address,
-            audit,
+            audit_log,
         }
     }
 
@@ -73,7 +73,7 @@ impl Fixture {
             root: false,
         };
         self.cluster
-            .run_command(ClusterCommand::PutUser { user })
+            .run_cluster_command(ClusterCommand::PutUser { user })
             .await;
     }
 
@@ -163,17 +163,19 @@ fn item_error(code: &str) -> Result<Vec<u8>, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_transport_gives_each_item_its_own_result() {
-    let fixture = Fixture::start().await;
-    let mut encrypted_config = fixture.rdma_server.config(Provider::Shm, ROOT_CREDENTIALS);
+    let fixture = BatchFixture::start().await;
+    let mut encrypted_config = fixture
+        .rdma_server
+        .client_config(Provider::Shm, ROOT_CREDENTIALS);
     encrypted_config.encryption = WireEncryption::Always;
     let clients = [
         fixture
             .rdma_server
-            .client(Provider::Shm, ROOT_CREDENTIALS)
+            .connect_client(Provider::Shm, ROOT_CREDENTIALS)
             .await,
         fixture
             .rdma_server
-            .client(Provider::Tcp, ROOT_CREDENTIALS)
+            .connect_client(Provider::Tcp, ROOT_CREDENTIALS)
             .await,
         Client::connect(encrypted_config).await.unwrap(),
         fixture.http_client().await,
@@ -211,13 +213,13 @@ async fn every_transport_gives_each_item_its_own_result() {
             "client {client_index}"
         );
 
-        let if_absent = PutOptions {
+        let if_absent_options = PutOptions {
             precondition: Precondition::Absent,
             ..PutOptions::default()
         };
         let new_key = format!("new-{client_index}");
         let items = [&objects[0].0, &new_key]
-            .map(|key| new_put_item(client, key, b"new").with_options(if_absent.clone()));
+            .map(|key| new_put_item(client, key, b"new").with_options(if_absent_options.clone()));
         let results = client.put_many("bucket", &items).await.unwrap();
         assert_eq!(
             results[0].as_ref().unwrap_err().code(),
@@ -229,14 +231,14 @@ async fn every_transport_gives_each_item_its_own_result() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
-    let fixture = Fixture::start().await;
+    let fixture = BatchFixture::start().await;
     let client = fixture
         .rdma_server
-        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
         .await;
     let objects = generate_objects(&"long-prefix".repeat(80), [1000; BATCH_ITEMS_MAX]);
     put_objects(&client, &objects, &PutOptions::default()).await;
-    let stripe_count = fixture.cluster.stripes().await.len();
+    let stripe_count = fixture.cluster.stripe_rows().await.len();
     assert!(
         stripe_count <= BATCH_ITEMS_MAX / 8,
         "too many stripes for one batch: {stripe_count}"
@@ -263,11 +265,11 @@ async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
-    let mut fixture = Fixture::start().await;
+async fn batch_read_reconstructs_data_of_lost_damaged_and_slow_disks() {
+    let mut fixture = BatchFixture::start().await;
     let client = fixture
         .rdma_server
-        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
         .await;
     let objects = generate_objects("faults", (0..120).map(|number| 1000 + number * 900));
     put_objects(&client, &objects, &PutOptions::default()).await;
@@ -297,17 +299,17 @@ async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
     assert_reads_back(&client, &objects).await;
     let counters = fixture.gateway.counters();
     assert!(counters.batched_fetches.load(Ordering::Relaxed) > 0);
-    assert!(counters.reconstructions.load(Ordering::Relaxed) > 0);
+    assert!(counters.reconstructing_reads.load(Ordering::Relaxed) > 0);
     disks[&2].set_faults(Faults::default());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_key_is_authorized_and_audited() {
-    let fixture = Fixture::start().await;
+    let fixture = BatchFixture::start().await;
     fixture.add_reader_user().await;
     let root_client = fixture
         .rdma_server
-        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
         .await;
     let tagging_options = PutOptions {
         headers: Headers(vec![("x-amz-tagging".to_owned(), "shared=yes".to_owned())]),
@@ -329,7 +331,7 @@ async fn each_key_is_authorized_and_audited() {
 
     let reader_client = fixture
         .rdma_server
-        .client(Provider::Shm, READER_CREDENTIALS)
+        .connect_client(Provider::Shm, READER_CREDENTIALS)
         .await;
     let mut items = ["open/a", "closed/b", "open/missing", "closed/b"].map(GetItem::new);
     // Request a range beyond the end of the object. The reader must get `AccessDenied`, because
@@ -341,7 +343,7 @@ async fn each_key_is_authorized_and_audited() {
         [Ok(b"a".to_vec()), denied(), denied(), denied()]
     );
     let audited_reads = || {
-        let lines = fixture.audit.recent_request_lines(100).unwrap();
+        let lines = fixture.audit_log.recent_request_lines(100).unwrap();
         lines
             .iter()
             .rev()
@@ -377,8 +379,10 @@ async fn each_key_is_authorized_and_audited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_applies_to_every_item() {
-    let fixture = Fixture::start().await;
-    let mut config = fixture.rdma_server.config(Provider::Tcp, ROOT_CREDENTIALS);
+    let fixture = BatchFixture::start().await;
+    let mut config = fixture
+        .rdma_server
+        .client_config(Provider::Tcp, ROOT_CREDENTIALS);
     config.customer_key = Some(CustomerKey([7; 32]));
     let client = Client::connect(config).await.unwrap();
     let objects = generate_objects("secret", [10, 70_000, 300_000]);
@@ -386,7 +390,7 @@ async fn customer_key_applies_to_every_item() {
     assert_reads_back(&client, &objects).await;
     let keyless_client = fixture
         .rdma_server
-        .client(Provider::Shm, ROOT_CREDENTIALS)
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
         .await;
     let (results, _) = get_items(&keyless_client, &[GetItem::new("secret/0")], 100).await;
     assert!(results[0].is_err());
@@ -396,7 +400,7 @@ async fn customer_key_applies_to_every_item() {
 async fn item_that_fails_midway_takes_no_buffer_space() {
     let model_backend = crate::native_front::model_with_bucket().await;
     let server = RdmaTestServer::start(model_backend, |_| {}).await;
-    let mut config = server.config(Provider::Shm, crate::native_front::ALICE);
+    let mut config = server.client_config(Provider::Shm, crate::native_front::ALICE);
     (config.retry.attempts_max, config.retry.patience) = (2, Duration::ZERO);
     let client = Client::connect(config).await.unwrap();
     let failing_key = format!("first{READ_FAILS_SUFFIX}");
@@ -432,7 +436,7 @@ async fn gateway_rejects_batches_that_break_the_limits() {
         config.idle_timeout = Duration::from_millis(300);
     })
     .await;
-    let mut client = RawClient::log_in(&server.tcp, crate::native_front::ALICE)
+    let mut client = RawClient::log_in(&server.tcp_endpoint, crate::native_front::ALICE)
         .await
         .unwrap();
     for (request_id, announced_count, sent_count, expected_code) in [
@@ -458,10 +462,7 @@ async fn gateway_rejects_batches_that_break_the_limits() {
             sent_count
         ];
         client
-            .send(&ToGateway::ReadItems {
-                id: request_id,
-                items,
-            })
+            .send(&ToGateway::ReadItems { request_id, items })
             .await;
         let reply = client.receive().await;
         assert!(
@@ -476,7 +477,7 @@ async fn bundles_are_read_by_tar_libraries() {
     if !scripts::python_has_modules("boto3") {
         return;
     }
-    let fixture = Fixture::start().await;
+    let fixture = BatchFixture::start().await;
     fixture.add_reader_user().await;
     fixture.allow_reads("open/*", None).await;
     let endpoint = format!("http://{}", fixture.http_address);
@@ -507,10 +508,10 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn batches_round_trip_through_pool_and_caller_memory() {
-        let fixture = Fixture::start_with_nodes(3).await;
+        let fixture = BatchFixture::start_with_nodes(3).await;
         let client = fixture
             .rdma_server
-            .client(Provider::Verbs, ROOT_CREDENTIALS)
+            .connect_client(Provider::Verbs, ROOT_CREDENTIALS)
             .await;
         let objects = generate_objects("verbs", [4096, 0, 1, 100_000, 1_200_000, 5000]);
         put_objects(&client, &objects, &PutOptions::default()).await;
@@ -520,13 +521,13 @@ mod verbs {
         let buffer = client.adopt_bytes(vec![0; 10_000].into());
         let (buffer, result) = client.get_many("bucket", &items, buffer).await;
         let (buffer, batch) = (buffer.unwrap(), result.unwrap());
-        let codes: Vec<_> = batch
+        let error_codes: Vec<_> = batch
             .items
             .iter()
             .map(|item| item.as_ref().err().and_then(Error::code))
             .collect();
         assert_eq!(
-            codes,
+            error_codes,
             [None, Some("NoSuchKey"), Some(BUFFER_TOO_SMALL), None]
         );
         assert!(buffer[..4096] == objects[0].1[..] && buffer[4096..9096] == objects[5].1[..]);

@@ -84,9 +84,9 @@ impl EncryptionFixture {
         self.put("/bucket?versioning", xml).await;
     }
 
-    async fn encrypt(&self, bucket: &str, scope: &EncryptionScope) -> EncryptionProgress {
+    async fn encrypt(&self, bucket_name: &str, scope: &EncryptionScope) -> EncryptionProgress {
         let (access_request, on_progress) = (
-            root_access_request(bucket),
+            root_access_request(bucket_name),
             |_: &_, _: &_, error: Option<_>| {
                 assert!(error.is_none(), "{error:?}");
             },
@@ -114,11 +114,11 @@ impl EncryptionFixture {
             "x-amz-id-2",
             "x-tenfour-transport",
         ];
-        let headers = response
+        let stable_headers = response
             .headers
             .iter()
             .filter(|(name, _)| !volatile_headers.contains(&name.as_str()));
-        let mut snapshot: Vec<_> = headers
+        let mut snapshot: Vec<_> = stable_headers
             .map(|(name, value)| format!("{name}: {value:?}"))
             .collect();
         snapshot.sort();
@@ -131,7 +131,7 @@ impl EncryptionFixture {
     /// responses as before.
     async fn encrypt_and_assert_unchanged(
         &self,
-        bucket: &str,
+        bucket_name: &str,
         object_paths: &[String],
         subresource_paths: &[&str],
     ) -> EncryptionProgress {
@@ -145,7 +145,7 @@ impl EncryptionFixture {
         for path in subresource_paths {
             expected_snapshots.push((*path, self.snapshot_get_response(path).await));
         }
-        let progress = self.encrypt(bucket, &EncryptionScope::default()).await;
+        let progress = self.encrypt(bucket_name, &EncryptionScope::default()).await;
         for (path, expected) in expected_snapshots {
             assert_eq!(self.snapshot_get_response(path).await, expected, "{path}");
         }
@@ -154,7 +154,7 @@ impl EncryptionFixture {
 
     async fn stripe_ids(&self) -> BTreeSet<StripeId> {
         self.cluster
-            .stripes()
+            .stripe_rows()
             .await
             .iter()
             .map(|row| row.id)
@@ -162,9 +162,9 @@ impl EncryptionFixture {
     }
 }
 
-fn root_access_request(bucket: &str) -> AccessRequest {
+fn root_access_request(bucket_name: &str) -> AccessRequest {
     Requester::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1)
-        .access_request(BucketName::new(bucket).unwrap(), None)
+        .access_request(BucketName::new(bucket_name).unwrap(), None)
 }
 
 fn version_path(path: &str, put_response: &TestResponse) -> String {
@@ -332,7 +332,7 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
             &["/bucket?versions", "/bucket?uploads"],
         )
         .await;
-    let wait_for_plaintext_release = async {
+    let plaintext_release_future = async {
         while !fixture
             .stripe_ids()
             .await
@@ -341,7 +341,7 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_plaintext_release)
+    timeout(Duration::from_secs(60), plaintext_release_future)
         .await
         .expect("the plaintext stripes must be released");
     assert_eq!(
@@ -352,12 +352,12 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     fixture
         .send_ok(TestRequest::new("DELETE", "/bucket/k", ROOT_CREDENTIALS))
         .await;
-    let wait_for_all_stripes_released = async {
+    let full_release_future = async {
         while !fixture.stripe_ids().await.is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_all_stripes_released)
+    timeout(Duration::from_secs(60), full_release_future)
         .await
         .expect("the encrypted stripes must be released");
 }
@@ -385,9 +385,9 @@ async fn tags_set_during_encryption_are_preserved() {
         {
             sleep(Duration::from_millis(1)).await;
         }
-        let tags =
+        let tagging_xml =
             "<Tagging><TagSet><Tag><Key>set</Key><Value>meanwhile</Value></Tag></TagSet></Tagging>";
-        fixture.put("/bucket/k?tagging", tags).await;
+        fixture.put("/bucket/k?tagging", tagging_xml).await;
     };
     let scope = EncryptionScope::default();
     let ((), progress) = tokio::join!(tagging_future, fixture.encrypt("bucket", &scope));
@@ -412,12 +412,12 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
     // A segment is the location of part of the object's data in a stripe. A reader queries the
     // segments when it needs more of them, or when it resumes after a pause.
     let query_segments = async || {
-        let (version, range) = (opened_object.manifest.version, (0, u64::MAX));
+        let (version_command_id, range) = (opened_object.manifest.version, (0, u64::MAX));
         let make_query = |bucket: &AuthorizedBucket| {
             let query = IndexQuery::Segments {
                 bucket: bucket.id,
                 key: key.clone(),
-                version,
+                version_command_id,
                 range,
             };
             (gateway.metadata().group_of(bucket.id, &key), query)
@@ -442,7 +442,7 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
 async fn encrypt_command_for_an_overwritten_version_is_rejected() {
     let fixture = EncryptionFixture::start().await;
     let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
-    let source_version = put(gateway, "k", Vec::new()).await.unwrap().version;
+    let source_version = put(gateway, "k", Vec::new()).await.unwrap().command_id;
     put(gateway, "k", b"newer".to_vec()).await.unwrap();
     let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
     let encryption = Encryption {
@@ -453,7 +453,7 @@ async fn encrypt_command_for_an_overwritten_version_is_rejected() {
         bucket_key: false,
     };
     let encrypted_copy = EncryptedCopy {
-        source: source_version,
+        source_manifest_version: source_version,
         encryption,
         extents: Vec::new(),
         stripes: Vec::new(),

@@ -13,12 +13,12 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
-type SharedState<T> = Arc<Mutex<T>>;
+type SharedMockState<T> = Arc<Mutex<T>>;
 
 /// Starts a listener that serves each connection in its own task.
 async fn spawn_mock_listener<T, F>(
-    state: &SharedState<T>,
-    serve_connection: fn(TcpStream, SharedState<T>) -> F,
+    state: &SharedMockState<T>,
+    serve_connection: fn(TcpStream, SharedMockState<T>) -> F,
 ) -> SocketAddr
 where
     T: Send + 'static,
@@ -69,7 +69,7 @@ struct MockNats {
     connection_generation: u32,
 }
 
-async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Result<()> {
+async fn serve_nats(stream: TcpStream, state: SharedMockState<MockNats>) -> io::Result<()> {
     let (mut stream, generation_at_connect) =
         (BufReader::new(stream), state.lock().connection_generation);
     stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
@@ -119,8 +119,8 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
     }
 }
 
-async fn start_nats(uses_jetstream: bool) -> (SharedState<MockNats>, EventProducer) {
-    let state = SharedState::<MockNats>::default();
+async fn start_nats(uses_jetstream: bool) -> (SharedMockState<MockNats>, EventProducer) {
+    let state = SharedMockState::<MockNats>::default();
     let url = format!(
         "nats://user:p%40ss@{}",
         spawn_mock_listener(&state, serve_nats).await
@@ -137,54 +137,54 @@ async fn start_nats(uses_jetstream: bool) -> (SharedState<MockNats>, EventProduc
 
 #[tokio::test]
 async fn nats_user_needs_only_the_permission_to_publish() {
-    let (server, producer) = start_nats(false).await;
+    let (nats, producer) = start_nats(false).await;
     producer.send("a").await.unwrap();
-    assert_eq!(server.lock().published_payloads, ["a"]);
+    assert_eq!(nats.lock().published_payloads, ["a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sends_fail_while_nats_publish_permission_is_revoked() {
-    let (server, producer) = start_nats(false).await;
+    let (nats, producer) = start_nats(false).await;
     let event_texts: Vec<_> = (0..40).map(|number| number.to_string()).collect();
     for is_denied in [false, true, false] {
-        server.lock().denies_publish = is_denied;
-        for outcome in
-            futures::future::join_all(event_texts.iter().map(|event| producer.send(event))).await
+        nats.lock().denies_publish = is_denied;
+        for send_result in
+            futures::future::join_all(event_texts.iter().map(|text| producer.send(text))).await
         {
-            assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
+            assert_eq!(send_result.is_err(), is_denied, "{send_result:?}");
             assert!(
-                !outcome.is_err_and(|error| error.is_rejection()),
+                !send_result.is_err_and(|error| error.is_rejection()),
                 "a permission error must not count as a rejection, or the event would be dropped"
             );
         }
     }
-    assert_eq!(server.lock().published_payloads.len(), 80);
+    assert_eq!(nats.lock().published_payloads.len(), 80);
 }
 
 #[tokio::test]
 async fn connection_closed_while_idle_is_replaced_without_an_error() {
-    let (server, producer) = start_nats(false).await;
+    let (nats, producer) = start_nats(false).await;
     producer.send("a").await.unwrap();
-    server.lock().connection_generation += 1;
+    nats.lock().connection_generation += 1;
     producer.send("b").await.unwrap();
-    assert_eq!(server.lock().published_payloads, ["a", "b"]);
+    assert_eq!(nats.lock().published_payloads, ["a", "b"]);
 }
 
 #[tokio::test]
 async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
-    let (server, producer) = start_nats(true).await;
+    let (nats, producer) = start_nats(true).await;
     assert!(producer.send("a").await.is_err());
     assert!(
-        server.lock().published_payloads.is_empty(),
+        nats.lock().published_payloads.is_empty(),
         "nothing should be published while the producer may not subscribe to acknowledgements"
     );
-    server.lock().allows_subscribe = true;
+    nats.lock().allows_subscribe = true;
     for (ack, is_stored) in [
         (r#"{"stream":"s","seq":1}"#, true),
         (r#"{"error":{"description":"full"},"seq":0}"#, false),
         ("hello", false),
     ] {
-        server.lock().jetstream_ack = ack;
+        nats.lock().jetstream_ack = ack;
         assert_eq!(producer.send("a").await.is_ok(), is_stored, "{ack}");
     }
 }
@@ -265,7 +265,7 @@ impl MockKafka {
     }
 }
 
-async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io::Result<()> {
+async fn serve_kafka(mut stream: TcpStream, state: SharedMockState<MockKafka>) -> io::Result<()> {
     let port = stream.local_addr()?.port();
     loop {
         let mut request = vec![0; stream.read_u32().await? as usize];
@@ -305,19 +305,23 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
 
 /// Starts two mock brokers, and returns their state, their ports and a producer. The first broker
 /// leads the topic's only partition.
-async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], EventProducer) {
-    let state = SharedState::<MockKafka>::default();
-    let addresses = [
+async fn start_kafka() -> (SharedMockState<MockKafka>, [u16; 2], EventProducer) {
+    let state = SharedMockState::<MockKafka>::default();
+    let socket_addresses = [
         spawn_mock_listener(&state, serve_kafka).await,
         spawn_mock_listener(&state, serve_kafka).await,
     ];
-    state.lock().leader_ports = vec![addresses[0].port()];
-    let broker_addresses = addresses.iter().map(SocketAddr::to_string).collect();
+    state.lock().leader_ports = vec![socket_addresses[0].port()];
+    let broker_addresses = socket_addresses.iter().map(SocketAddr::to_string).collect();
     let producer = EventProducer::new(EventTarget::Kafka {
         brokers: broker_addresses,
         topic: "events".into(),
     });
-    (state, addresses.map(|address| address.port()), producer)
+    (
+        state,
+        socket_addresses.map(|address| address.port()),
+        producer,
+    )
 }
 
 #[tokio::test]

@@ -25,29 +25,31 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
             enabled: true,
             root: false,
         };
-        cluster.run_command(ClusterCommand::PutUser { user }).await;
+        cluster
+            .run_cluster_command(ClusterCommand::PutUser { user })
+            .await;
     }
-    let mut servers = Vec::new();
+    let mut running_gateways = Vec::new();
     for _ in 0..2 {
         let gateway = cluster.start_gateway().await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..HttpConfig::default()
         };
-        let server = bind_http(gateway.clone(), config).await.unwrap();
-        servers.push((
-            format!("http://{}", server.local_addr()),
+        let http_server = bind_http(gateway.clone(), config).await.unwrap();
+        running_gateways.push((
+            format!("http://{}", http_server.local_addr()),
             gateway,
-            tokio::spawn(server.run(std::future::pending())),
+            tokio::spawn(http_server.run(std::future::pending())),
         ));
     }
-    let urls: Vec<&str> = servers.iter().map(|(url, ..)| &**url).collect();
+    let urls: Vec<&str> = running_gateways.iter().map(|(url, ..)| &**url).collect();
     scripts::run_python_script(
         "s3_access.py",
         &[&urls[..], &[ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1]].concat(),
     )
     .await;
-    for (_, gateway, server_task) in servers {
+    for (_, gateway, server_task) in running_gateways {
         server_task.abort();
         gateway.shutdown().await;
     }

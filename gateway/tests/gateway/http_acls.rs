@@ -24,7 +24,9 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
             enabled: true,
             root: false,
         };
-        cluster.run_command(ClusterCommand::PutUser { user }).await;
+        cluster
+            .run_cluster_command(ClusterCommand::PutUser { user })
+            .await;
     }
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
@@ -46,32 +48,32 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
         create_public_read_bucket("/old-clients").await,
         (400, "InvalidBucketAclWithObjectOwnership".to_owned())
     );
-    let set_defaults = async |object_ownership, public_access_block, expected_revision| {
+    let set_bucket_defaults = async |object_ownership, public_access_block, expected_revision| {
         let defaults = BucketDefaults {
             object_ownership,
             public_access_block,
         };
-        let documents = vec![(DOCUMENT_NAME.to_owned(), Some(defaults.to_text()))];
+        let documents = vec![(DOCUMENT_NAME.to_owned(), Some(defaults.to_document()))];
         let change = IdentityChange {
             expected_revision,
             documents,
             ..IdentityChange::default()
         };
         cluster
-            .run_command(ClusterCommand::ChangeIdentities { change })
+            .run_cluster_command(ClusterCommand::ChangeIdentities { change })
             .await;
     };
-    set_defaults(Ownership::ObjectWriter, true, 0).await;
+    set_bucket_defaults(Ownership::ObjectWriter, true, 0).await;
     assert_eq!(
         create_public_read_bucket("/old-clients").await,
         (403, "AccessDenied".to_owned())
     );
-    set_defaults(Ownership::ObjectWriter, false, 1).await;
+    set_bucket_defaults(Ownership::ObjectWriter, false, 1).await;
     assert_eq!(
         create_public_read_bucket("/old-clients").await,
         (200, String::new())
     );
-    set_defaults(Ownership::BucketOwnerEnforced, true, 2).await;
+    set_bucket_defaults(Ownership::BucketOwnerEnforced, true, 2).await;
 
     run_boto3_script(&format!("http://{address}")).await;
     server_task.abort();

@@ -1,6 +1,6 @@
 //! Tests the admin API's permissions and effects against a real cluster.
 
-use crate::support::client::{TestRequest, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send_on_new_connection};
 use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
 use http_body_util::Full;
@@ -40,7 +40,7 @@ async fn get_admin_json(address: SocketAddr, credentials: (&str, &str), path: &s
     serde_json::from_str(&response.text()).unwrap()
 }
 
-async fn admin_request_expecting_error(
+async fn send_admin_expecting_error(
     address: SocketAddr,
     credentials: (&str, &str),
     method: &'static str,
@@ -67,7 +67,7 @@ async fn call_iam(address: SocketAddr, form_parameters: &str) {
 }
 
 /// Replaces Alice's IAM policy with one that allows only `action`.
-async fn set_alices_only_allowed_action(address: SocketAddr, action: &str) {
+async fn allow_alice_only(address: SocketAddr, action: &str) {
     let policy = json!({
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
     });
@@ -106,7 +106,9 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
         enabled: true,
         root: false,
     };
-    cluster.run_command(ClusterCommand::PutUser { user }).await;
+    cluster
+        .run_cluster_command(ClusterCommand::PutUser { user })
+        .await;
 
     cluster.spawn_heartbeat_task();
     let cluster_info = get_admin_json(address, ROOT_CREDENTIALS, "cluster").await;
@@ -155,14 +157,14 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
         "deployment",
     ] {
         let (status, error_body) =
-            admin_request_expecting_error(address, ALICE_CREDENTIALS, "GET", path, "").await;
+            send_admin_expecting_error(address, ALICE_CREDENTIALS, "GET", path, "").await;
         assert_eq!(
             (status, &error_body["code"]),
             (403, &json!("AccessDenied")),
             "{path}"
         );
     }
-    set_alices_only_allowed_action(address, "tenfour:GetCluster").await;
+    allow_alice_only(address, "tenfour:GetCluster").await;
     assert_eq!(
         get_admin_json(address, ALICE_CREDENTIALS, "cluster").await["cluster"],
         cluster_info["cluster"]
@@ -173,7 +175,7 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     );
     let force_body = r#"{"force": true}"#;
     assert_eq!(
-        admin_request_expecting_error(
+        send_admin_expecting_error(
             address,
             ALICE_CREDENTIALS,
             "POST",
@@ -191,17 +193,16 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
 
     // Even with the permission, a drain without `force` is rejected with a warning about its cost.
     // With `force`, the drain succeeds.
-    set_alices_only_allowed_action(address, "tenfour:UpdateCluster").await;
+    allow_alice_only(address, "tenfour:UpdateCluster").await;
     assert_eq!(
-        admin_request_expecting_error(address, ALICE_CREDENTIALS, "GET", "cluster", "")
+        send_admin_expecting_error(address, ALICE_CREDENTIALS, "GET", "cluster", "")
             .await
             .0,
         403,
         "the new policy must replace the one that allowed GetCluster"
     );
     let (status, error_body) =
-        admin_request_expecting_error(address, ALICE_CREDENTIALS, "POST", "nodes/3/drain", "")
-            .await;
+        send_admin_expecting_error(address, ALICE_CREDENTIALS, "POST", "nodes/3/drain", "").await;
     assert_eq!(
         (status, &error_body["code"], &error_body["overridden_by"]),
         (409, &json!("Costly"), &json!("force"))
@@ -357,7 +358,7 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
         let (actual_status, error_body) =
-            admin_request_expecting_error(address, ROOT_CREDENTIALS, method, path, body).await;
+            send_admin_expecting_error(address, ROOT_CREDENTIALS, method, path, body).await;
         assert_eq!(
             (actual_status, &error_body["code"]),
             (expected_status, &json!(expected_code)),
@@ -371,7 +372,9 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         .body(Full::default())
         .unwrap();
     assert_eq!(
-        send(address, unsigned_request).await.status,
+        send_on_new_connection(address, unsigned_request)
+            .await
+            .status,
         StatusCode::FORBIDDEN
     );
     let s3_signed_response = TestRequest::new("GET", "/-/admin/v1/cluster", ROOT_CREDENTIALS)

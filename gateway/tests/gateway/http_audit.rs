@@ -1,7 +1,7 @@
 //! Tests the audit log and S3 server access logging.
 
 use crate::native_front;
-use crate::support::client::{TestRequest, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send_on_new_connection};
 use crate::support::model::Model;
 use crate::support::rdma_front::{RawClient, RdmaTestServer};
 use crate::support::{ALICE, BOB, ModelServer};
@@ -64,9 +64,9 @@ fn unsigned_get_request(path: &str) -> Request<Full<Bytes>> {
 }
 
 /// Extracts a string or number field from a JSON line.
-fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
+fn json_field<'a>(line: &'a str, field_name: &str) -> &'a str {
     let rest = line
-        .split_once(&format!("\"{name}\":"))
+        .split_once(&format!("\"{field_name}\":"))
         .map_or("", |(_, rest)| rest);
     rest.split([',', '}'])
         .next()
@@ -77,13 +77,13 @@ fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_logs_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("audit.log");
-    let audit_log = open_audit_log(&path, OnFailure::DropLines);
+    let log_path = dir.path().join("audit.log");
+    let audit_log = open_audit_log(&log_path, OnFailure::DropLines);
     let config = HttpConfig {
         audit: audit_log.clone(),
         ..HttpConfig::default()
     };
-    let server = ModelServer::with_model(model_backend_with_users(), config).await;
+    let server = ModelServer::start_with_model(model_backend_with_users(), config).await;
     send_ok(put_request("/photos", ""), server.address).await;
     send_ok(
         put_request("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
@@ -99,13 +99,13 @@ async fn each_request_logs_one_line_without_secrets() {
         TestRequest::new("GET", "/photos/a%20b", BOB).send(server.address).await,
         // A common mistake: the secret key is passed as the access key.
         TestRequest::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(server.address).await,
-        send(server.address, unsigned_get_request("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
+        send_on_new_connection(server.address, unsigned_get_request("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {
         assert!(error_response.status.is_client_error(), "{}", error_response.status);
     }
     server.stop().await;
     audit_log.close().await;
-    let log_text = std::fs::read_to_string(&path).unwrap();
+    let log_text = std::fs::read_to_string(&log_path).unwrap();
     let lines: Vec<&str> = log_text.lines().collect();
     let field_values = |name: &str| {
         lines
@@ -157,14 +157,14 @@ async fn each_request_logs_one_line_without_secrets() {
         assert!(!log_text.contains(secret), "{log_text}");
     }
     let counters = audit_log.counters();
-    let expected = [
+    let expected_counters = [
         ("audit_lines", 6),
         ("audit_lines_dropped", 0),
         ("bucket_log_lines_dropped", 0),
     ];
     assert_eq!(
         counters,
-        expected.map(|(name, count)| (name.to_owned(), count))
+        expected_counters.map(|(name, count)| (name.to_owned(), count))
     );
 }
 
@@ -173,9 +173,9 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
     let dir = tempfile::tempdir().unwrap();
     let log_dir = dir.path().join("logs");
     std::fs::create_dir(&log_dir).unwrap();
-    let path = log_dir.join("audit.log");
-    let audit_log = open_audit_log(&path, OnFailure::Reject);
-    let server = ModelServer::with_model(
+    let log_path = log_dir.join("audit.log");
+    let audit_log = open_audit_log(&log_path, OnFailure::Reject);
+    let server = ModelServer::start_with_model(
         model_backend_with_users(),
         HttpConfig {
             audit: audit_log.clone(),
@@ -185,13 +185,13 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
     .await;
     send_ok(put_request("/photos", ""), server.address).await;
     std::fs::remove_dir_all(&log_dir).unwrap();
-    let wait_for_status = async |expected: StatusCode| {
+    let wait_for_status = async |expected_status: StatusCode| {
         let started_at = Instant::now();
         loop {
             let response = TestRequest::new("GET", "/photos", ALICE)
                 .send(server.address)
                 .await;
-            if response.status == expected {
+            if response.status == expected_status {
                 return response;
             }
             assert!(started_at.elapsed() < POLL_TIMEOUT, "{}", response.status);
@@ -205,7 +205,7 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
         error_response.text()
     );
     let readiness_status = async || {
-        send(server.address, unsigned_get_request("/-/ready"))
+        send_on_new_connection(server.address, unsigned_get_request("/-/ready"))
             .await
             .status
     };
@@ -215,7 +215,7 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
     assert_eq!(readiness_status().await, StatusCode::OK);
     server.stop().await;
     audit_log.close().await;
-    let log_text = std::fs::read_to_string(&path).unwrap();
+    let log_text = std::fs::read_to_string(&log_path).unwrap();
     assert!(
         log_text.contains("\"status\":503") && log_text.contains("\"status\":200"),
         "the audit log should contain both a 503 and a 200 response: {log_text}"
@@ -225,8 +225,8 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_over_rdma_are_logged_too() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("audit.log");
-    let audit_log = open_audit_log(&path, OnFailure::DropLines);
+    let log_path = dir.path().join("audit.log");
+    let audit_log = open_audit_log(&log_path, OnFailure::DropLines);
     let model = native_front::model_with_bucket().await;
     let other_users_bucket = BucketName::new("theirs").unwrap();
     let create_bucket_command = ClusterCommand::CreateBucket {
@@ -239,7 +239,9 @@ async fn requests_over_rdma_are_logged_too() {
         .await
         .unwrap();
     let rdma_server = RdmaTestServer::start(model, |config| config.audit = audit_log.clone()).await;
-    let client = rdma_server.client(Provider::Shm, native_front::ALICE).await;
+    let client = rdma_server
+        .connect_client(Provider::Shm, native_front::ALICE)
+        .await;
     native_front::put_bytes(&client, "a b", b"hello")
         .await
         .unwrap();
@@ -250,23 +252,23 @@ async fn requests_over_rdma_are_logged_too() {
     drop(client);
     rdma_server.stop().await;
     audit_log.close().await;
-    let log_text = std::fs::read_to_string(&path).unwrap();
+    let log_text = std::fs::read_to_string(&log_path).unwrap();
     let extract_request_fields = |line| {
         ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name))
     };
     let request_fields: Vec<_> = log_text.lines().map(extract_request_fields).collect();
-    let expected = [
+    let expected_request_fields = [
         ["rdma", "ALICE", "PUT", "/photos/a%20b", "200"],
         ["rdma", "ALICE", "DELETE", "/theirs/k", "null"],
     ];
-    assert_eq!(request_fields, expected, "{log_text}");
+    assert_eq!(request_fields, expected_request_fields, "{log_text}");
     let extract_decision_fields = |line| {
         ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name))
     };
-    let request_fields: Vec<_> = log_text.lines().map(extract_decision_fields).collect();
+    let decision_fields: Vec<_> = log_text.lines().map(extract_decision_fields).collect();
     let alice_arn = "arn:aws:iam::000000000000:user/ALICE";
     let owner_reason = "the bucket owner has full access";
-    let expected = [
+    let expected_decision_fields = [
         [
             alice_arn,
             "s3:PutObject",
@@ -282,7 +284,7 @@ async fn requests_over_rdma_are_logged_too() {
             "no policy allows the request",
         ],
     ];
-    assert_eq!(request_fields, expected, "{log_text}");
+    assert_eq!(decision_fields, expected_decision_fields, "{log_text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -351,7 +353,7 @@ fn put_logging_request(target_bucket: &str, extra_xml: &str) -> TestRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_log_is_delivered_to_target_bucket() {
     let model = model_backend_with_users();
-    let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
+    let server = ModelServer::start_with_model(model.clone(), HttpConfig::default()).await;
     for bucket_path in ["/photos", "/logs"] {
         send_ok(put_request(bucket_path, ""), server.address).await;
     }
@@ -376,16 +378,16 @@ async fn access_log_is_delivered_to_target_bucket() {
     }
     let key_format_xml = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
     send_ok(put_logging_request("logs", key_format_xml), server.address).await;
-    let logging_config = send_ok(
+    let logging_config_xml = send_ok(
         TestRequest::new("GET", "/photos?logging", ALICE),
         server.address,
     )
     .await
     .text();
     assert!(
-        logging_config.contains("<TargetBucket>logs</TargetBucket>")
-            && logging_config.contains(key_format_xml),
-        "{logging_config}"
+        logging_config_xml.contains("<TargetBucket>logs</TargetBucket>")
+            && logging_config_xml.contains(key_format_xml),
+        "{logging_config_xml}"
     );
     send_ok(put_request("/photos/a%20b", "hello"), server.address).await;
     send_ok(
@@ -395,7 +397,7 @@ async fn access_log_is_delivered_to_target_bucket() {
         server.address,
     )
     .await;
-    send(
+    send_on_new_connection(
         server.address,
         unsigned_get_request("/photos/none?X-Amz-Signature=c0ffee"),
     )
@@ -403,11 +405,11 @@ async fn access_log_is_delivered_to_target_bucket() {
     send_ok(TestRequest::new("GET", "/logs", ALICE), server.address).await;
     server.stop().await;
 
-    let server = ModelServer::with_model(model, HttpConfig::default()).await;
-    let listing = send_ok(TestRequest::new("GET", "/logs", ALICE), server.address)
+    let server = ModelServer::start_with_model(model, HttpConfig::default()).await;
+    let listing_xml = send_ok(TestRequest::new("GET", "/logs", ALICE), server.address)
         .await
         .text();
-    let log_key = listing
+    let log_key = listing_xml
         .split_once("<Key>")
         .and_then(|(_, rest)| rest.split_once("</Key>"))
         .unwrap()

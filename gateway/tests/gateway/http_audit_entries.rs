@@ -23,7 +23,7 @@ impl AuditedServer {
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
         let audit_log = AuditLog::default().with_recent_requests();
-        let server = ModelServer::with_model(
+        let server = ModelServer::start_with_model(
             model,
             HttpConfig {
                 audit: audit_log.clone(),

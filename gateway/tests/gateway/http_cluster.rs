@@ -34,7 +34,7 @@ async fn run_python_clients(address: SocketAddr) {
     };
     let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py");
     let endpoint_url = format!("http://{address}");
-    let status = tokio::process::Command::new("python3")
+    let exit_status = tokio::process::Command::new("python3")
         .args([
             script_path,
             &endpoint_url,
@@ -46,7 +46,7 @@ async fn run_python_clients(address: SocketAddr) {
         .status()
         .await
         .unwrap();
-    assert!(status.success());
+    assert!(exit_status.success());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -57,10 +57,10 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         listen: "127.0.0.1:0".parse().unwrap(),
         ..HttpConfig::default()
     };
-    let server = bind_http(gateway.clone(), config).await.unwrap();
-    let address = server.local_addr();
+    let http_server = bind_http(gateway.clone(), config).await.unwrap();
+    let address = http_server.local_addr();
     let (stop_tx, stop_rx) = oneshot::channel::<()>();
-    let server_task = tokio::spawn(server.run(async move {
+    let server_task = tokio::spawn(http_server.run(async move {
         let _ = stop_rx.await;
     }));
     send_ok(
@@ -81,15 +81,15 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         send_ok(request, address).await;
     }
     run_python_clients(address).await;
-    let listing = send_ok(
+    let listing_xml = send_ok(
         TestRequest::new("GET", "/photos?list-type=2", ROOT_CREDENTIALS),
         address,
     )
     .await
     .text();
     assert!(
-        listing.contains("<KeyCount>3</KeyCount>") && listing.contains("<Key>large</Key>"),
-        "{listing}"
+        listing_xml.contains("<KeyCount>3</KeyCount>") && listing_xml.contains("<Key>large</Key>"),
+        "{listing_xml}"
     );
     for node_id in [0, 3, 7, 13] {
         cluster.stop_node(node_id).await;
@@ -168,15 +168,15 @@ async fn paused_downloads_release_memory_and_complete() {
             .write_all(request.request_head_text(address).as_bytes())
             .await
             .unwrap();
-        let mut response = vec![0; 12];
-        connection.read_exact(&mut response).await.unwrap();
-        assert_eq!(response, b"HTTP/1.1 200");
-        paused_downloads.push((connection, response));
+        let mut response_bytes = vec![0; 12];
+        connection.read_exact(&mut response_bytes).await.unwrap();
+        assert_eq!(response_bytes, b"HTTP/1.1 200");
+        paused_downloads.push((connection, response_bytes));
     }
     round_trip(&gateway, "other", 2, 12 << 20).await;
-    for (mut connection, mut response) in paused_downloads {
-        connection.read_to_end(&mut response).await.unwrap();
-        assert!(response.ends_with(&body));
+    for (mut connection, mut response_bytes) in paused_downloads {
+        connection.read_to_end(&mut response_bytes).await.unwrap();
+        assert!(response_bytes.ends_with(&body));
     }
     server_task.abort();
 }
@@ -219,12 +219,12 @@ async fn stalled_uploads_release_memory_and_complete() {
                 .write_all(&body[bytes_sent_before_stall..])
                 .await
                 .unwrap();
-            let mut response = Vec::new();
-            connection.read_to_end(&mut response).await.unwrap();
+            let mut response_bytes = Vec::new();
+            connection.read_to_end(&mut response_bytes).await.unwrap();
             assert!(
-                response.starts_with(b"HTTP/1.1 200"),
+                response_bytes.starts_with(b"HTTP/1.1 200"),
                 "{}",
-                String::from_utf8_lossy(&response)
+                String::from_utf8_lossy(&response_bytes)
             );
             assert_reads_back(&gateway, key, &body).await;
         }

@@ -15,7 +15,7 @@ use tenfour_ops::now_ms;
 use tenfour_s3::{HttpConfig, SigV2};
 
 /// A region other than us-east-1, so that clients have to discover it.
-const REGION: &str = "eu-test-1";
+const NON_DEFAULT_REGION: &str = "eu-test-1";
 
 /// Runs a Python test script once for each filter, passing the filter as `--only`. Using several
 /// filters keeps each run short.
@@ -25,9 +25,9 @@ async fn run_script_against_cluster(script_name: &str, test_filters: &[&str]) {
     }
     let cluster = Cluster::start(14, 1).await;
     cluster
-        .run_command(ClusterCommand::SetTime { now_ms: now_ms() })
+        .run_cluster_command(ClusterCommand::SetTime { now_ms: now_ms() })
         .await;
-    let config = GatewayConfig {
+    let gateway_config = GatewayConfig {
         keys: KeysConfig {
             master_keys: MasterKeys::from_single_key(&DataKey::random()),
             ..KeysConfig::default()
@@ -38,17 +38,17 @@ async fn run_script_against_cluster(script_name: &str, test_filters: &[&str]) {
         },
         ..cluster.gateway_config()
     };
-    let gateway = cluster.start_gateway_with(config).await;
+    let gateway = cluster.start_gateway_with(gateway_config).await;
     let listen_address = "127.0.0.1:0".parse().unwrap();
-    let config = HttpConfig {
+    let http_config = HttpConfig {
         listen: listen_address,
-        region: REGION.into(),
+        region: NON_DEFAULT_REGION.into(),
         sigv2: SigV2::On,
         ..HttpConfig::default()
     };
-    let server = bind_http(gateway.clone(), config).await.unwrap();
-    let endpoint_url = format!("http://{}", server.local_addr());
-    let server_task = tokio::spawn(server.run(std::future::pending()));
+    let http_server = bind_http(gateway.clone(), http_config).await.unwrap();
+    let endpoint_url = format!("http://{}", http_server.local_addr());
+    let server_task = tokio::spawn(http_server.run(std::future::pending()));
     for filter in test_filters {
         scripts::run_python_script(
             script_name,
@@ -57,7 +57,7 @@ async fn run_script_against_cluster(script_name: &str, test_filters: &[&str]) {
                 "root",
                 "secret",
                 "--region",
-                REGION,
+                NON_DEFAULT_REGION,
                 "--only",
                 filter,
             ],

@@ -1,7 +1,7 @@
 //! Tests the connection handling of the HTTP front end: binding, the connection limit, and
 //! shutdown.
 
-use crate::support::client::{TestRequest, send};
+use crate::support::client::{TestRequest, send_on_new_connection};
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
 use bytes::Bytes;
@@ -23,7 +23,7 @@ async fn start_server_with_pending_upload(
 ) -> (ModelServer, TcpStream) {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let server = ModelServer::with_model(
+    let server = ModelServer::start_with_model(
         model,
         HttpConfig {
             max_connections,
@@ -94,7 +94,7 @@ async fn shutdown_drains_requests_before_closing_the_port() {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    let response = send(address, health_request).await;
+    let response = send_on_new_connection(address, health_request).await;
     assert_eq!(
         (response.text().as_str(), &response.headers["connection"]),
         ("ok\n", &"close".parse().unwrap())
@@ -144,8 +144,9 @@ async fn burst_of_clients_is_served_through_the_last_free_connection() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let responses_future =
-        futures::future::join_all((0..50).map(|_| send(server.address, health_request())));
+    let responses_future = futures::future::join_all(
+        (0..50).map(|_| send_on_new_connection(server.address, health_request())),
+    );
     for response in timeout(Duration::from_secs(60), responses_future)
         .await
         .expect("the requests should be served")
@@ -157,15 +158,15 @@ async fn burst_of_clients_is_served_through_the_last_free_connection() {
 }
 
 #[tokio::test]
-async fn connection_waiting_at_the_limit_signals_shortage() {
+async fn client_waiting_at_connection_limit_signals_shortage() {
     let (server, upload_connection) = start_server_with_pending_upload(1, 0).await;
     let waiting_connection = TcpStream::connect(server.address).await.unwrap();
-    let wait_for_shortage = async {
+    let shortage_future = async {
         while !server.connection_shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(12), wait_for_shortage)
+    timeout(Duration::from_secs(12), shortage_future)
         .await
         .expect("the server should signal a connection shortage while a client waits");
     drop((upload_connection, waiting_connection));
@@ -178,7 +179,7 @@ async fn stalled_form_uploads_do_not_block_other_clients() {
         max_connections: 8,
         ..HttpConfig::default()
     };
-    let server = ModelServer::with_model(Model::default(), config).await;
+    let server = ModelServer::start_with_model(Model::default(), config).await;
     let request_head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
                 content-length: 900\r\n\r\n";
     let mut stalled_connections: Vec<TcpStream> = Vec::new();
@@ -202,7 +203,12 @@ async fn stalled_form_uploads_do_not_block_other_clients() {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert_eq!(send(server.address, health_request).await.text(), "ok\n");
+    assert_eq!(
+        send_on_new_connection(server.address, health_request)
+            .await
+            .text(),
+        "ok\n"
+    );
     drop(stalled_connections);
     server.stop().await;
 }

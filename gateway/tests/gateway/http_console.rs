@@ -1,7 +1,7 @@
 //! Tests the web console's listener. Covers sign-in, and the content security policies that are
 //! sent with console pages and with stored objects.
 
-use crate::support::client::{TestRequest, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send_on_new_connection};
 use crate::support::model::Model;
 use crate::support::{ALICE, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -21,7 +21,7 @@ use std::sync::Mutex;
 use tenfour_admin::AdminConfig;
 use tenfour_admin::console::{ConsoleConfig, OAuthClient, SignInConfig};
 use tenfour_ops::audit::AuditLog;
-use tenfour_outbound::events::Token;
+use tenfour_outbound::events::SecretToken;
 use tenfour_s3::HttpConfig;
 use tokio::net::TcpListener;
 
@@ -43,7 +43,7 @@ async fn start_console(sign_in_providers: Vec<SignInConfig>) -> ModelServer {
         console: console_config,
         ..AdminConfig::default()
     };
-    ModelServer::with_admin_config(
+    ModelServer::start_with_admin_config(
         model,
         HttpConfig {
             audit: audit_log,
@@ -62,7 +62,7 @@ async fn browser_get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) 
     let request = headers.iter().fold(request, |request, (name, value)| {
         request.header(*name, *value)
     });
-    send(address, request.body(Full::default()).unwrap()).await
+    send_on_new_connection(address, request.body(Full::default()).unwrap()).await
 }
 
 fn header_or_empty<'a>(response: &'a TestResponse, name: &str) -> &'a str {
@@ -74,15 +74,15 @@ fn header_or_empty<'a>(response: &'a TestResponse, name: &str) -> &'a str {
 
 #[tokio::test]
 async fn pages_have_strict_content_security_policy() {
-    let server = start_console(Vec::new()).await;
+    let console_server = start_console(Vec::new()).await;
     for path in ["/", "/-/console"] {
-        let response = browser_get(server.address, path, &[]).await;
+        let response = browser_get(console_server.address, path, &[]).await;
         assert_eq!(
             (response.status, header_or_empty(&response, "location")),
             (StatusCode::SEE_OTHER, "/-/console/")
         );
     }
-    let page_response = browser_get(server.address, "/-/console/", &[]).await;
+    let page_response = browser_get(console_server.address, "/-/console/", &[]).await;
     assert_eq!(
         (
             page_response.status,
@@ -103,7 +103,7 @@ async fn pages_have_strict_content_security_policy() {
         "no-referrer"
     );
     assert_eq!(header_or_empty(&page_response, "cache-control"), "no-store");
-    let script_response = browser_get(server.address, "/-/console/console.js", &[]).await;
+    let script_response = browser_get(console_server.address, "/-/console/console.js", &[]).await;
     assert_eq!(
         (
             script_response.status,
@@ -112,20 +112,20 @@ async fn pages_have_strict_content_security_policy() {
         (StatusCode::OK, "no-cache")
     );
     let revalidation_response = browser_get(
-        server.address,
+        console_server.address,
         "/-/console/console.js",
         &[("if-none-match", header_or_empty(&script_response, "etag"))],
     )
     .await;
     assert_eq!(revalidation_response.status, StatusCode::NOT_MODIFIED);
     assert_eq!(
-        browser_get(server.address, "/-/console/gone", &[])
+        browser_get(console_server.address, "/-/console/gone", &[])
             .await
             .status,
         StatusCode::NOT_FOUND
     );
     let sign_in_options: Value = serde_json::from_str(
-        &browser_get(server.address, "/-/console/sign-in", &[])
+        &browser_get(console_server.address, "/-/console/sign-in", &[])
             .await
             .text(),
     )
@@ -134,7 +134,7 @@ async fn pages_have_strict_content_security_policy() {
         sign_in_options,
         json!({ "region": "us-east-1", "s3": { "port": 9000, "tls": false }, "providers": [] })
     );
-    server.stop().await;
+    console_server.stop().await;
 
     // An S3-only listener serves no console pages.
     let s3_server = ModelServer::start().await;
@@ -155,9 +155,9 @@ async fn pages_have_strict_content_security_policy() {
 
 #[tokio::test]
 async fn stored_html_is_sandboxed() {
-    let server = start_console(Vec::new()).await;
+    let console_server = start_console(Vec::new()).await;
     let send_ok = async |request: TestRequest| {
-        let response = request.send(server.address).await;
+        let response = request.send(console_server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
@@ -175,7 +175,7 @@ async fn stored_html_is_sandboxed() {
         ("text/html", html)
     );
     // Errors and API responses are sandboxed too, since they may echo stored content.
-    let error_response = browser_get(server.address, "/photos/a.html", &[]).await;
+    let error_response = browser_get(console_server.address, "/photos/a.html", &[]).await;
     assert_eq!(error_response.status, StatusCode::FORBIDDEN);
     let whoami_request = TestRequest::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
     for response in [
@@ -197,7 +197,7 @@ async fn stored_html_is_sandboxed() {
     let script_request =
         TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
     assert_eq!(
-        script_request.send(server.address).await.status,
+        script_request.send(console_server.address).await.status,
         StatusCode::FORBIDDEN
     );
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image"))
@@ -206,15 +206,15 @@ async fn stored_html_is_sandboxed() {
     // host name must not be taken as a bucket name.
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001"))
         .await;
-    server.stop().await;
+    console_server.stop().await;
 }
 
 #[tokio::test]
 async fn audit_endpoint_lists_recent_requests_only_with_permission() {
-    let server = start_console(Vec::new()).await;
+    let console_server = start_console(Vec::new()).await;
     assert_eq!(
         TestRequest::new("PUT", "/photos", ALICE)
-            .send(server.address)
+            .send(console_server.address)
             .await
             .status,
         StatusCode::OK
@@ -222,7 +222,7 @@ async fn audit_endpoint_lists_recent_requests_only_with_permission() {
     let get_recent_requests = async |credentials, path| {
         let response = TestRequest::new("GET", path, credentials)
             .service("tenfour")
-            .send(server.address)
+            .send(console_server.address)
             .await;
         (
             response.status,
@@ -250,7 +250,7 @@ async fn audit_endpoint_lists_recent_requests_only_with_permission() {
         (&denied_entry["action"], &denied_entry["decision"]),
         (&json!("tenfour:GetAuditLog"), &json!("deny"))
     );
-    server.stop().await;
+    console_server.stop().await;
 }
 
 /// A mock OpenID Connect provider that records token requests, and accepts all of them.
@@ -321,17 +321,17 @@ async fn handle_provider_request(
 #[tokio::test]
 async fn sign_in_works_with_identity_provider() {
     let provider = MockIdentityProvider::start().await;
-    let server = start_console(vec![SignInConfig {
+    let console_server = start_console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
         client: OAuthClient {
             id: "tenfour".to_owned(),
-            secret: Some(Token("s3cret/1".to_owned())),
+            secret: Some(SecretToken("s3cret/1".to_owned())),
         },
         role_arn: "arn:aws:iam::000000000000:role/console".to_owned(),
     }])
     .await;
-    let address = server.address;
+    let address = console_server.address;
     let begin_sign_in_response = browser_get(
         address,
         "/-/console/sign-in/begin?provider=Our%20company",
@@ -361,7 +361,7 @@ async fn sign_in_works_with_identity_provider() {
         set_cookie.contains("HttpOnly") && set_cookie.contains("SameSite=Lax"),
         "{set_cookie}"
     );
-    let set_cookie = set_cookie.split(';').next().unwrap();
+    let sign_in_cookie = set_cookie.split(';').next().unwrap();
     provider
         .id_token_nonce
         .lock()
@@ -377,7 +377,7 @@ async fn sign_in_works_with_identity_provider() {
     );
     let (wrong_issuer_callback, cookie_header) = (
         format!("{callback_path}&iss=https%3A%2F%2Fid.example"),
-        [("cookie", set_cookie)],
+        [("cookie", sign_in_cookie)],
     );
     for (path, headers) in [
         (callback_path.as_str(), &[][..]),
@@ -401,15 +401,16 @@ async fn sign_in_works_with_identity_provider() {
     }
     assert!(provider.token_requests.lock().unwrap().is_empty());
 
-    let callback_response = browser_get(address, &callback_path, &[("cookie", set_cookie)]).await;
-    let fragment = header_or_empty(&callback_response, "location")
+    let callback_response =
+        browser_get(address, &callback_path, &[("cookie", sign_in_cookie)]).await;
+    let url_fragment = header_or_empty(&callback_response, "location")
         .strip_prefix("/-/console/#")
         .unwrap_or_default();
-    let fragment_params = parse_form(fragment);
+    let fragment_params = parse_form(url_fragment);
     assert_eq!(
         fragment_params.get("provider").map(String::as_str),
         Some("Our company"),
-        "{fragment}"
+        "{url_fragment}"
     );
     assert!(
         fragment_params["id_token"].ends_with(".c2lnbmF0dXJl")
@@ -438,11 +439,11 @@ async fn sign_in_works_with_identity_provider() {
         .unwrap()
         .clone_from(&other_nonce);
     let wrong_nonce_response =
-        browser_get(address, &callback_path, &[("cookie", set_cookie)]).await;
+        browser_get(address, &callback_path, &[("cookie", sign_in_cookie)]).await;
     assert!(
         header_or_empty(&wrong_nonce_response, "location").contains("different%20sign-in"),
         "{}",
         header_or_empty(&wrong_nonce_response, "location")
     );
-    server.stop().await;
+    console_server.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Tests CORS against the in-memory `Model` backend, since CORS needs no cluster.
 
-use crate::support::client::{TestRequest, send};
+use crate::support::client::{TestRequest, send_on_new_connection};
 use crate::support::model::Model;
 use crate::support::scripts;
 use crate::support::{ALICE, ModelServer};
@@ -21,7 +21,7 @@ async fn cors_responses_match_s3() {
         domain: Some("s3.example".into()),
         ..HttpConfig::default()
     };
-    let server = ModelServer::with_model(model, config).await;
+    let server = ModelServer::start_with_model(model, config).await;
     scripts::run_python_script(
         "s3_cors.py",
         &[&format!("http://{}", server.address), ALICE.0, ALICE.1],
@@ -34,7 +34,7 @@ async fn cors_responses_match_s3() {
 async fn cors_uses_cached_rules_when_refresh_fails() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
+    let server = ModelServer::start_with_model(model.clone(), HttpConfig::default()).await;
     let cors_xml = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
                  </CORSRule></CORSConfiguration>";
     for (path, body) in [("/photos", ""), ("/photos?cors", cors_xml)] {
@@ -51,7 +51,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
             .header("access-control-request-method", "GET")
             .body(Full::default())
             .unwrap();
-        send(server.address, request).await.status
+        send_on_new_connection(server.address, request).await.status
     };
     assert_eq!(preflight_status("http://page").await, StatusCode::OK);
     model.is_metadata_down.store(true, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Tests encryption at rest as clients see it. Some tests use a real cluster. The others use the
 //! in-memory `Model` backend, which stores each object's encryption attributes.
 
-use crate::native_cluster::buffer_with;
+use crate::native_cluster::buffer_from_bytes;
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::spawn_http_server;
 use crate::support::harness::Cluster;
@@ -28,7 +28,7 @@ use tenfour_types::native::NamedPart;
 
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
-const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
+const CHECKSUM_MODE_HEADER: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
 /// The `KEY_*` constants are the JSON documents that describe the default KMS key in each of its
 /// states. A restricted key can be used only with explicit permission from a policy.
@@ -39,14 +39,14 @@ const KEY_RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
 async fn start_server_with_bucket(
     encryption_settings: EncryptionSettings,
-    proxies: TrustedProxies,
+    trusted_proxies: TrustedProxies,
 ) -> ModelServer {
     let model = Model::with_master_key(encryption_settings);
     model.add_user(ALICE.0, ALICE.1, false);
-    let model_server = ModelServer::with_model(
+    let model_server = ModelServer::start_with_model(
         model,
         HttpConfig {
-            trusted_proxies: proxies,
+            trusted_proxies,
             ..HttpConfig::default()
         },
     )
@@ -76,7 +76,9 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
         enabled: true,
         root: false,
     };
-    cluster.run_command(ClusterCommand::PutUser { user }).await;
+    cluster
+        .run_cluster_command(ClusterCommand::PutUser { user })
+        .await;
     let master_keys = MasterKeys::from_single_key(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
@@ -101,7 +103,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
 }
 
 /// Replaces Alice's IAM policy with one that allows only `actions` on the KMS key `orders`.
-async fn set_alices_kms_actions(address: SocketAddr, actions: &[&str]) {
+async fn allow_alice_kms_actions(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
@@ -129,7 +131,9 @@ async fn restricted_key_requires_policy_permission() {
         enabled: true,
         root: false,
     };
-    cluster.run_command(ClusterCommand::PutUser { user }).await;
+    cluster
+        .run_cluster_command(ClusterCommand::PutUser { user })
+        .await;
     let master_keys = MasterKeys::from_single_key(&DataKey::random());
     let keys_config = KeysConfig {
         master_keys: master_keys.clone(),
@@ -149,14 +153,14 @@ async fn restricted_key_requires_policy_permission() {
         .await
         .unwrap();
     }
-    let request_status = async |method, path: &str, optional_kms_key_id: &str| {
+    let request_status = async |method, path: &str, kms_key_id_or_empty: &str| {
         let request = TestRequest::new(method, path, ALICE);
-        let request = if optional_kms_key_id.is_empty() {
+        let request = if kms_key_id_or_empty.is_empty() {
             request
         } else {
             request
                 .header(SSE_HEADER, "aws:kms")
-                .header(SSE_KEY_ID_HEADER, optional_kms_key_id)
+                .header(SSE_KEY_ID_HEADER, kms_key_id_or_empty)
         };
         let is_object_put = method == "PUT" && path != "/shop";
         request
@@ -202,9 +206,9 @@ async fn restricted_key_requires_policy_permission() {
         ),
         (200, 200)
     );
-    set_alices_kms_actions(address, &["kms:GenerateDataKey"]).await;
+    allow_alice_kms_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(put_and_get_statuses().await, (200, 403));
-    set_alices_kms_actions(address, &["kms:Decrypt"]).await;
+    allow_alice_kms_actions(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get_statuses().await, (403, 200));
     // Multipart uploads need both `kms:GenerateDataKey` and `kms:Decrypt`.
     let create_upload_request = || {
@@ -212,14 +216,14 @@ async fn restricted_key_requires_policy_permission() {
             .header(SSE_HEADER, "aws:kms")
             .header(SSE_KEY_ID_HEADER, "orders")
     };
-    let head_request =
-        TestRequest::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
+    let head_request = TestRequest::new("HEAD", "/shop/a", ALICE)
+        .header(CHECKSUM_MODE_HEADER.0, CHECKSUM_MODE_HEADER.1);
     assert_eq!(head_request.send(address).await.status, StatusCode::OK);
     assert_eq!(
         create_upload_request().send(address).await.status,
         StatusCode::FORBIDDEN
     );
-    set_alices_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
+    allow_alice_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let create_response_body = create_upload_request().send(address).await.text();
     let upload_id = create_response_body
         .split_once("<UploadId>")
@@ -234,7 +238,7 @@ async fn restricted_key_requires_policy_permission() {
     let complete_request =
         build_complete_request(&format!("/shop/d?uploadId={upload_id}"), &part_response);
     assert_eq!(request_status("GET", &complete_request.path, "").await, 200);
-    set_alices_kms_actions(address, &["kms:GenerateDataKey"]).await;
+    allow_alice_kms_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(
         (
             request_status("PUT", &part_path, "").await,
@@ -248,7 +252,7 @@ async fn restricted_key_requires_policy_permission() {
         "checksums reveal information about the data, so they must require kms:Decrypt"
     );
     assert_eq!(complete_request.send(address).await.code(), "AccessDenied");
-    set_alices_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
+    allow_alice_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let complete_response = complete_request.send(address).await;
     assert_eq!(
         (complete_response.status, complete_response.code().as_str()),
@@ -317,8 +321,8 @@ async fn reading_checksums_requires_usable_kms_key() {
     };
     let fetch_statuses = async || {
         let key_dependent_statuses = [
-            status_with_header("GET", "/photos/k", CHECKSUM_MODE).await,
-            status_with_header("HEAD", "/photos/k", CHECKSUM_MODE).await,
+            status_with_header("GET", "/photos/k", CHECKSUM_MODE_HEADER).await,
+            status_with_header("HEAD", "/photos/k", CHECKSUM_MODE_HEADER).await,
             status_with_header(
                 "GET",
                 "/photos/k?attributes",
@@ -424,10 +428,10 @@ async fn unusable_kms_key_hides_checksums_and_blocks_upload_completion_over_rdma
     model.add_user(ALICE.0, ALICE.1, false);
     model.refresh_config().await.unwrap();
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let client = rdma_server.client(Provider::Tcp, ALICE).await;
+    let client = rdma_server.connect_client(Provider::Tcp, ALICE).await;
     client.create_bucket("photos").await.unwrap();
     let headers = Headers(vec![(SSE_HEADER.to_owned(), "aws:kms".to_owned())]);
-    let body_buffer = buffer_with(&client, b"hello").await;
+    let body_buffer = buffer_from_bytes(&client, b"hello").await;
     let options = PutOptions {
         headers: headers.clone(),
         ..PutOptions::default()
@@ -516,8 +520,9 @@ async fn customer_key_is_rejected_without_tls() {
 
 #[tokio::test]
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
-    let proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
-    let model_server = start_server_with_bucket(EncryptionSettings::default(), proxies).await;
+    let trusted_proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
+    let model_server =
+        start_server_with_bucket(EncryptionSettings::default(), trusted_proxies).await;
     for (scheme, expected_status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)]
     {
         let put_request = TestRequest::new("PUT", "/photos/k", ALICE)

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
-use tenfour_outbound::events::{EventTarget, EventsConfig, Token};
+use tenfour_outbound::events::{EventTarget, EventsConfig, SecretToken};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -77,7 +77,7 @@ impl MockWebhook {
     }
 
     fn to_event_target(&self) -> EventTarget {
-        let token = Some(Token("open sesame".into()));
+        let token = Some(SecretToken("open sesame".into()));
         EventTarget::Webhook {
             url: format!("http://{}/hook", self.address),
             token,
@@ -86,9 +86,9 @@ impl MockWebhook {
 }
 
 /// Extracts a string or number field from anywhere in a JSON text.
-fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
+fn json_field<'a>(json: &'a str, field_name: &str) -> &'a str {
     let rest = json
-        .split_once(&format!("\"{name}\":"))
+        .split_once(&format!("\"{field_name}\":"))
         .map_or("", |(_, rest)| rest);
     rest.split([',', '}'])
         .next()
@@ -96,14 +96,14 @@ fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
         .trim_matches('"')
 }
 
-fn notification_config_xml(rules: &[(&str, &str, &str)]) -> Vec<u8> {
+fn notification_config_xml(notification_rules: &[(&str, &str, &str)]) -> Vec<u8> {
     let rule_xml = |(target_name, event_type, prefix): &(&str, &str, &str)| {
         format!(
             "<QueueConfiguration><Id>{target_name}{event_type}</Id><Queue>arn:tenfour:sqs::{target_name}:webhook</Queue><Event>{event_type}</Event><Filter><S3Key>\
              <FilterRule><Name>prefix</Name><Value>{prefix}</Value></FilterRule></S3Key></Filter></QueueConfiguration>"
         )
     };
-    let rules_xml: String = rules.iter().map(rule_xml).collect();
+    let rules_xml: String = notification_rules.iter().map(rule_xml).collect();
     format!("<NotificationConfiguration>{rules_xml}</NotificationConfiguration>").into_bytes()
 }
 
@@ -132,13 +132,13 @@ async fn events_reach_their_target_in_order_despite_outage() {
         MockWebhook::start_listening().await,
     );
     let mut config = cluster.gateway_config();
-    let targets = vec![
+    let event_targets = vec![
         ("one".to_owned(), first_webhook.to_event_target()),
         ("other".to_owned(), second_webhook.to_event_target()),
     ];
     config.events = EventsConfig {
         region: "us-east-1".into(),
-        targets,
+        targets: event_targets,
     };
     let gateway = cluster.start_gateway_with(config).await;
     let delivery_guard = gateway.start_event_delivery();
@@ -194,17 +194,21 @@ async fn events_reach_their_target_in_order_despite_outage() {
     )
     .await;
     let event = first_webhook.next_event().await;
-    let field = |name| json_field(&event, name);
+    let event_field = |name| json_field(&event, name);
     assert_eq!(
-        [field("eventName"), field("key"), field("size")],
+        [
+            event_field("eventName"),
+            event_field("key"),
+            event_field("size")
+        ],
         ["ObjectCreated:Put", "in/a+b", "5"]
     );
     assert_eq!(
-        [field("sourceIPAddress"), field("eTag")],
+        [event_field("sourceIPAddress"), event_field("eTag")],
         ["127.0.0.1", "5d41402abc4b2a76b9719d911017c592"]
     );
     assert!(
-        !event.contains("versionId") && field("x-amz-request-id").len() == 16,
+        !event.contains("versionId") && event_field("x-amz-request-id").len() == 16,
         "{event}"
     );
 
@@ -280,10 +284,10 @@ async fn events_reach_their_target_in_order_despite_outage() {
                 .push(json_field(&event, "size").parse().unwrap()),
         }
     }
-    let expected: Vec<Vec<usize>> = (0..4)
+    let expected_sizes_by_key: Vec<Vec<usize>> = (0..4)
         .map(|key_number| (key_number..40).step_by(4).collect())
         .collect();
-    assert_eq!(sizes_by_key, expected);
+    assert_eq!(sizes_by_key, expected_sizes_by_key);
     while first_webhook_backlog().await.pending_count > 0 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -394,13 +398,13 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         MockWebhook::start_listening().await,
     );
     let mut config = cluster.gateway_config();
-    let targets = vec![
+    let event_targets = vec![
         ("one".to_owned(), first_webhook.to_event_target()),
         ("other".to_owned(), second_webhook.to_event_target()),
     ];
     config.events = EventsConfig {
         region: "r".into(),
-        targets,
+        targets: event_targets,
     };
     let gateway = cluster.start_gateway_with(config).await;
     let delivery_guard = gateway.start_event_delivery();
@@ -440,12 +444,12 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         )
         .await
         .text();
-        for ((filter, key), webhook) in filters_and_keys
+        for ((prefix_filter, key), webhook) in filters_and_keys
             .into_iter()
             .zip([&mut first_webhook, &mut second_webhook])
         {
             assert!(
-                stored_config.contains(&format!("<Value>{filter}</Value>")),
+                stored_config.contains(&format!("<Value>{prefix_filter}</Value>")),
                 "{stored_config}"
             );
             send_ok(

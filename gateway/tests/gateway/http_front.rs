@@ -1,7 +1,7 @@
 //! Tests the HTTP front end against the in-memory `Model` backend, with requests that the tests
 //! sign themselves. Covers invalid requests, misbehaving clients and unreadable objects.
 
-use crate::support::client::{TestRequest, post_form_request, send};
+use crate::support::client::{TestRequest, post_form_request, send_on_new_connection};
 use crate::support::model::{COMPLETES_BEFORE_ABORT_SUFFIX, Model, READ_FAILS_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -39,13 +39,14 @@ async fn only_health_endpoint_is_served_anonymously() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let health_response = send(server.address, unsigned_request(HEALTH_PATH)).await;
+    let health_response =
+        send_on_new_connection(server.address, unsigned_request(HEALTH_PATH)).await;
     assert_eq!(
         (health_response.status, health_response.text().as_str()),
         (StatusCode::OK, "ok\n")
     );
     for path in ["/", "/photos", "/photos/k", "/-/other"] {
-        let error_response = send(server.address, unsigned_request(path)).await;
+        let error_response = send_on_new_connection(server.address, unsigned_request(path)).await;
         assert_eq!(
             (error_response.status, error_response.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
@@ -254,10 +255,10 @@ async fn conditions_are_evaluated_before_range() {
             );
         }
     }
-    let last_modified_header = fetch_last_modified(&server).await;
+    let last_modified = fetch_last_modified(&server).await;
     let request = TestRequest::new("GET", "/photos/k", ALICE)
         .header("range", "bytes=6-")
-        .header("if-range", &last_modified_header);
+        .header("if-range", &last_modified);
     assert_eq!(request.send(server.address).await.text(), "world");
     let part_response = TestRequest::new("GET", "/photos/k?partNumber=1", ALICE)
         .send(server.address)
@@ -391,10 +392,10 @@ async fn upload_listing_terminates_for_any_key() {
             .text()
     };
     let full_listing = list_uploads("").await;
-    let count_prefixes_and_uploads = |listing: &str| {
+    let count_prefixes_and_uploads = |listing_xml: &str| {
         (
-            listing.matches("<Prefix>").count(),
-            listing.matches("<Upload>").count(),
+            listing_xml.matches("<Prefix>").count(),
+            listing_xml.matches("<Upload>").count(),
         )
     };
     assert_eq!(
@@ -413,11 +414,11 @@ async fn upload_listing_terminates_for_any_key() {
         "{first_page}"
     );
     for key_marker in ["a%2F", "a%2F1"] {
-        let remaining_page = list_uploads(&format!("&key-marker={key_marker}")).await;
+        let last_page = list_uploads(&format!("&key-marker={key_marker}")).await;
         assert_eq!(
-            count_prefixes_and_uploads(&remaining_page),
+            count_prefixes_and_uploads(&last_page),
             (1, 1),
-            "{remaining_page}"
+            "{last_page}"
         );
     }
     server.stop().await;
@@ -593,11 +594,11 @@ async fn complete_upload_accepts_checksum_with_part_count_suffix() {
 async fn only_subdomains_of_configured_domain_are_treated_as_buckets() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let domain = Some("s3.example.com:9000".to_owned());
-    let server = ModelServer::with_model(
+    let base_domain = Some("s3.example.com:9000".to_owned());
+    let server = ModelServer::start_with_model(
         model,
         HttpConfig {
-            domain,
+            domain: base_domain,
             ..HttpConfig::default()
         },
     )
@@ -653,7 +654,12 @@ async fn only_subdomains_of_configured_domain_are_treated_as_buckets() {
         .header("host", bucket_host)
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert_eq!(send(server.address, unsigned_request).await.text(), "ok\n");
+    assert_eq!(
+        send_on_new_connection(server.address, unsigned_request)
+            .await
+            .text(),
+        "ok\n"
+    );
     server.stop().await;
 }
 
@@ -663,7 +669,7 @@ async fn form_upload_is_accepted_until_its_policy_expires() {
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
     let post_form = async |signed_at, expires_at| {
-        let response = send(
+        let response = send_on_new_connection(
             server.address,
             post_form_request("/photos", ALICE, signed_at, expires_at),
         )
@@ -726,12 +732,11 @@ async fn unversioned_objects_are_listed_as_null_versions() {
         first_page.contains("<NextVersionIdMarker>null</NextVersionIdMarker>"),
         "{first_page}"
     );
-    let remaining_page =
+    let last_page =
         list_versions("&delimiter=%2F&key-marker=b&version-id-marker=null&encoding-type=url").await;
     assert!(
-        remaining_page.contains("<Key>c%20d</Key>")
-            && remaining_page.matches("<Version>").count() == 1,
-        "{remaining_page}"
+        last_page.contains("<Key>c%20d</Key>") && last_page.matches("<Version>").count() == 1,
+        "{last_page}"
     );
     server.stop().await;
 }
@@ -774,7 +779,7 @@ async fn non_numeric_signature_date_gets_client_error() {
             .replacen("20", "-*", 1)
             .parse()
             .unwrap();
-        let error_response = send(server.address, request).await;
+        let error_response = send_on_new_connection(server.address, request).await;
         assert!(
             error_response.status.is_client_error(),
             "{header_name}: {}",
@@ -787,7 +792,12 @@ async fn non_numeric_signature_date_gets_client_error() {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    assert!(send(server.address, request).await.status.is_client_error());
+    assert!(
+        send_on_new_connection(server.address, request)
+            .await
+            .status
+            .is_client_error()
+    );
     server.stop().await;
 }
 
@@ -918,36 +928,43 @@ async fn truncated_body_stores_nothing() {
 #[tokio::test]
 async fn large_aws_chunked_upload_succeeds_only_with_its_trailer() {
     let server = start_server_with_bucket().await;
-    let data = vec![3; 40 << 20];
-    let mut body = format!("{:x}\r\n", data.len()).into_bytes();
-    body.extend_from_slice(&data);
-    body.extend_from_slice(b"\r\n0\r\n\r\n");
+    let object_data = vec![3; 40 << 20];
+    let mut chunked_body = format!("{:x}\r\n", object_data.len()).into_bytes();
+    chunked_body.extend_from_slice(&object_data);
+    chunked_body.extend_from_slice(b"\r\n0\r\n\r\n");
     let request = TestRequest::new("PUT", "/photos/chunk", ALICE)
-        .header("x-amz-decoded-content-length", &data.len().to_string())
+        .header(
+            "x-amz-decoded-content-length",
+            &object_data.len().to_string(),
+        )
         .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
     // This payload type requires an `x-amz-trailer` header, and the body must contain the trailer
     // that the header announces.
     let error_response = request
         .clone()
-        .body(body.clone())
+        .body(chunked_body.clone())
         .send(server.address)
         .await;
     assert_eq!(error_response.status, StatusCode::BAD_REQUEST);
     let request = request.header("x-amz-trailer", "x-amz-checksum-crc32");
     let error_response = request
         .clone()
-        .body(body.clone())
+        .body(chunked_body.clone())
         .send(server.address)
         .await;
     assert_eq!(
         (error_response.status, error_response.code().as_str()),
         (StatusCode::BAD_REQUEST, "InvalidRequest")
     );
-    body.truncate(body.len() - 2);
-    body.extend_from_slice(
-        format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32_base64(&data)).as_bytes(),
+    chunked_body.truncate(chunked_body.len() - 2);
+    chunked_body.extend_from_slice(
+        format!(
+            "x-amz-checksum-crc32:{}\r\n\r\n",
+            crc32_base64(&object_data)
+        )
+        .as_bytes(),
     );
-    let put_response = request.body(body).send(server.address).await;
+    let put_response = request.body(chunked_body).send(server.address).await;
     assert_eq!(
         put_response.status,
         StatusCode::OK,
@@ -958,8 +975,8 @@ async fn large_aws_chunked_upload_succeeds_only_with_its_trailer() {
 }
 
 fn crc32_base64(bytes: &[u8]) -> String {
-    let value = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, bytes);
-    base64::engine::general_purpose::STANDARD.encode((value as u32).to_be_bytes())
+    let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, bytes);
+    base64::engine::general_purpose::STANDARD.encode((crc as u32).to_be_bytes())
 }
 
 /// Whether boto3 is installed. Tests that need it are skipped without it. The `./check` script
@@ -999,14 +1016,18 @@ async fn all_operations_match_s3_for_boto3() {
     if let Ok(test_filter) = std::env::var("ONLY") {
         command.args(["--only", &test_filter]);
     }
-    let output = timeout(
+    let output_result = timeout(
         Duration::from_secs(110),
         command.kill_on_drop(true).output(),
     )
     .await;
-    let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", stdout_and_stderr(&output));
-    assert!(output.status.success(), "{}", stdout_and_stderr(&output));
+    let output_result = output_result.expect("the boto3 script timed out").unwrap();
+    println!("{}", stdout_and_stderr(&output_result));
+    assert!(
+        output_result.status.success(),
+        "{}",
+        stdout_and_stderr(&output_result)
+    );
     assert_eq!(
         server.model.object_and_upload_counts(),
         (0, 0),

@@ -2,7 +2,9 @@
 //! domain, the bucket is taken from the host name. A virtual-hosted-style request to any other host
 //! must never be misread as path-style.
 
-use crate::support::client::{TestRequest, TestResponse, post_form_request, send};
+use crate::support::client::{
+    TestRequest, TestResponse, post_form_request, send_on_new_connection,
+};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
@@ -34,12 +36,12 @@ async fn send_to_host(
     request.send(server.address).await
 }
 
-async fn list_buckets(server: &ModelServer) -> Vec<String> {
-    let listing = TestRequest::new("GET", "/", ALICE)
+async fn list_bucket_names(server: &ModelServer) -> Vec<String> {
+    let listing_xml = TestRequest::new("GET", "/", ALICE)
         .send(server.address)
         .await
         .text();
-    let names = listing
+    let names = listing_xml
         .split("<Name>")
         .skip(1)
         .filter_map(|rest| rest.split_once('<'));
@@ -113,7 +115,9 @@ async fn bucket_in_host_is_rejected_without_configured_domain() {
             .header("host", host)
             .body(Full::new(Bytes::new()));
         assert_eq!(
-            send(server.address, unsigned_request.unwrap()).await.code(),
+            send_on_new_connection(server.address, unsigned_request.unwrap())
+                .await
+                .code(),
             "AccessDenied"
         );
         let wrong_secret_request =
@@ -123,7 +127,7 @@ async fn bucket_in_host_is_rejected_without_configured_domain() {
             "SignatureDoesNotMatch"
         );
     }
-    assert_eq!(list_buckets(&server).await, ["photos", "report"]);
+    assert_eq!(list_bucket_names(&server).await, ["photos", "report"]);
     assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
 }
@@ -164,10 +168,13 @@ async fn other_hosts_use_path_style() {
             "x",
             "{host}"
         );
-        let listing = send_to_host(&server, host, "GET", "/photos?list-type=2", b"")
+        let listing_xml = send_to_host(&server, host, "GET", "/photos?list-type=2", b"")
             .await
             .text();
-        assert!(listing.contains("<Key>k</Key>"), "{host}: {listing}");
+        assert!(
+            listing_xml.contains("<Key>k</Key>"),
+            "{host}: {listing_xml}"
+        );
         assert!(
             send_to_host(&server, host, "GET", "/", b"")
                 .await
@@ -211,18 +218,18 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
     let server = start_server_with_buckets().await;
     let expires_at = OffsetDateTime::now_utc().unix_timestamp() + 60;
     let signing_key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
-    let mac = hmac::sign(
+    let signature = hmac::sign(
         &signing_key,
         format!("GET\n\n\n{expires_at}\n/photos/k").as_bytes(),
     );
-    let base64_signature = STANDARD.encode(mac);
-    let base64_signature = base64_signature
+    let base64_signature = STANDARD.encode(signature);
+    let url_encoded_signature = base64_signature
         .replace('+', "%2B")
         .replace('/', "%2F")
         .replace('=', "%3D");
-    let presigned_request = |base64_signature: &str| {
+    let presigned_request = |url_encoded_signature: &str| {
         let uri = format!(
-            "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={base64_signature}",
+            "/k?AWSAccessKeyId={}&Expires={expires_at}&Signature={url_encoded_signature}",
             ALICE.0
         );
         Request::get(uri)
@@ -230,14 +237,17 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let error_response = send(server.address, presigned_request(&base64_signature)).await;
+    let error_response =
+        send_on_new_connection(server.address, presigned_request(&url_encoded_signature)).await;
     assert!(
         is_unconfigured_domain_error(&error_response),
         "{}",
         error_response.text()
     );
     assert_eq!(
-        send(server.address, presigned_request("AAAA")).await.code(),
+        send_on_new_connection(server.address, presigned_request("AAAA"))
+            .await
+            .code(),
         "SignatureDoesNotMatch"
     );
     let now = OffsetDateTime::now_utc();
@@ -245,7 +255,7 @@ async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
     form_request
         .headers_mut()
         .insert("host", "photos.store.lan".parse().unwrap());
-    let error_response = send(server.address, form_request).await;
+    let error_response = send_on_new_connection(server.address, form_request).await;
     assert!(
         is_unconfigured_domain_error(&error_response),
         "{}",
@@ -259,11 +269,11 @@ async fn bucket_is_taken_from_subdomain() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    let domain = Some(" S3.Example.com. ".to_owned());
-    let server = ModelServer::with_model(
+    let base_domain = Some(" S3.Example.com. ".to_owned());
+    let server = ModelServer::start_with_model(
         model,
         HttpConfig {
-            domain,
+            domain: base_domain,
             ..HttpConfig::default()
         },
     )
@@ -286,10 +296,13 @@ async fn bucket_is_taken_from_subdomain() {
             StatusCode::OK,
             "{host}"
         );
-        let listing = send_to_host(&server, host, "GET", "/?list-type=2", b"")
+        let listing_xml = send_to_host(&server, host, "GET", "/?list-type=2", b"")
             .await
             .text();
-        assert!(listing.contains("<Key>k</Key>"), "{host}: {listing}");
+        assert!(
+            listing_xml.contains("<Key>k</Key>"),
+            "{host}: {listing_xml}"
+        );
         assert_eq!(
             send_to_host(&server, host, "DELETE", "/k", b"")
                 .await
@@ -427,8 +440,8 @@ async fn concurrent_callers_share_one_failed_config_refresh() {
     let model = Model::default();
     model.is_metadata_down.store(true, Ordering::Relaxed);
     let refresher = ConfigRefresher::new(Arc::new(model.clone()));
-    let results = futures::future::join_all((0..20).map(|_| refresher.refresh())).await;
-    assert!(results.iter().all(Result::is_err));
+    let refresh_results = futures::future::join_all((0..20).map(|_| refresher.refresh())).await;
+    assert!(refresh_results.iter().all(Result::is_err));
     assert_eq!(model.refresh_count.load(Ordering::Relaxed), 1);
     model.is_metadata_down.store(false, Ordering::Relaxed);
     assert!(refresher.refresh().await.is_ok());

@@ -45,7 +45,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
         ..IdentityChange::default()
     };
     cluster
-        .run_command(ClusterCommand::ChangeIdentities { change })
+        .run_cluster_command(ClusterCommand::ChangeIdentities { change })
         .await;
     // Wait until the cluster has counted its usage for the first time. User quotas are not enforced
     // before then.
@@ -57,7 +57,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
         .next()
         .unwrap()
         .id;
-    let wait_for_usage_count = async {
+    let usage_counted_future = async {
         while gateway
             .metadata()
             .bucket_usages(&[bucket_id])
@@ -68,7 +68,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), wait_for_usage_count)
+    tokio::time::timeout(std::time::Duration::from_secs(60), usage_counted_future)
         .await
         .unwrap();
     scripts::run_python_script(

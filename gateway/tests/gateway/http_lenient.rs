@@ -1,7 +1,7 @@
 //! Tests requests that Amazon S3 accepts, but that the front end's S3 library (s3s) cannot parse.
 //! The front end must normalize them first.
 
-use crate::support::client::{TestRequest, TestResponse, send};
+use crate::support::client::{TestRequest, TestResponse, send_on_new_connection};
 use crate::support::rdma_front::eventually;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{self, SHA256};
@@ -248,13 +248,17 @@ async fn date_normalization_does_not_bypass_signature() {
         .headers_mut()
         .insert("expires", NONSTANDARD_DATES[1].parse().unwrap());
     assert_eq!(
-        send(server.address, tampered_request).await.code(),
+        send_on_new_connection(server.address, tampered_request)
+            .await
+            .code(),
         "SignatureDoesNotMatch"
     );
     let mut unsigned_request = put_request(ALICE).build(server.address);
     unsigned_request.headers_mut().remove("authorization");
     assert_eq!(
-        send(server.address, unsigned_request).await.code(),
+        send_on_new_connection(server.address, unsigned_request)
+            .await
+            .code(),
         "AccessDenied"
     );
     let wrong_payload_hash = hex::encode(digest::digest(&SHA256, b"other"));

@@ -20,7 +20,7 @@ async fn start_server(config: HttpConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    ModelServer::with_model(model, config).await
+    ModelServer::start_with_model(model, config).await
 }
 
 async fn send_and_get_status(request: TestRequest, address: SocketAddr) -> u16 {
@@ -162,7 +162,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
 /// of each HTTP request.
 async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, (sender, export_requests)) = (
+    let (url, (export_sender, export_receiver)) = (
         format!("http://{}", listener.local_addr().unwrap()),
         mpsc::unbounded_channel(),
     );
@@ -192,15 +192,15 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
                 .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}")
                 .await
                 .unwrap();
-            let _ = sender.send(request_text);
+            let _ = export_sender.send(request_text);
         }
     });
-    (url, export_requests)
+    (url, export_receiver)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_requests_with_sampled_traceparent_are_traced() {
-    let (collector_url, mut export_requests) = start_mock_collector().await;
+    let (collector_url, mut export_receiver) = start_mock_collector().await;
     let tracer = Tracer::open(TracingConfig {
         endpoint: collector_url,
         sample_rate: 0.0,
@@ -223,7 +223,7 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
         send_and_get_status(traced_request, model_server.address).await,
         200
     );
-    let export_request = timeout(TRACE_EXPORT_TIMEOUT, export_requests.recv())
+    let export_request = timeout(TRACE_EXPORT_TIMEOUT, export_receiver.recv())
         .await
         .unwrap()
         .unwrap();
@@ -231,7 +231,7 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
         export_request.starts_with("POST /v1/traces HTTP/1.1"),
         "{export_request}"
     );
-    for expected in [
+    for expected_fragment in [
         trace_id,
         "\"parentSpanId\":\"00f067aa0ba902b7\"",
         "\"name\":\"CreateBucket\"",
@@ -239,8 +239,8 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
         "gateway-1",
     ] {
         assert!(
-            export_request.contains(expected),
-            "{expected}: {export_request}"
+            export_request.contains(expected_fragment),
+            "{expected_fragment}: {export_request}"
         );
     }
     assert!(!export_request.contains("untraced"));

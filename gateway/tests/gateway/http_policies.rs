@@ -25,12 +25,12 @@ use tenfour_types::{BucketName, Headers, Level};
 /// validated, so that tests can store invalid policies that earlier releases accepted.
 async fn set_deny_policy(
     model: &Model,
-    bucket: &str,
+    bucket_name: &str,
     principal: Value,
     action: &str,
     condition: Value,
 ) {
-    let resource = format!("arn:aws:s3:::{bucket}/*");
+    let resource = format!("arn:aws:s3:::{bucket_name}/*");
     let statement = json!({"Effect": "Deny", "Principal": principal, "Action": action, "Resource": resource, "Condition": condition});
     let documents = [(
         POLICY_DOCUMENT.to_owned(),
@@ -38,7 +38,7 @@ async fn set_deny_policy(
     )]
     .into();
     model.update_config(|config| {
-        let bucket_id = config.buckets[&BucketName::new(bucket).unwrap()].id;
+        let bucket_id = config.buckets[&BucketName::new(bucket_name).unwrap()].id;
         config.settings.insert(
             bucket_id,
             Arc::new(BucketSettings {
@@ -68,7 +68,9 @@ async fn policy_enforcement_matches_aws_documentation() {
             enabled: true,
             root: false,
         };
-        cluster.run_command(ClusterCommand::PutUser { user }).await;
+        cluster
+            .run_cluster_command(ClusterCommand::PutUser { user })
+            .await;
     }
     let gateway = cluster.start_gateway().await;
     let (address, server_task) = spawn_http_server(&gateway).await;
@@ -86,7 +88,7 @@ async fn source_ip_and_region_conditions_apply_to_rdma_requests() {
     let model = native_front::model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
     for provider in PROVIDERS {
-        let client = rdma_server.client(provider, ALICE).await;
+        let client = rdma_server.connect_client(provider, ALICE).await;
         for (condition, expects_denial) in [
             (json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), true),
             (
@@ -120,7 +122,7 @@ async fn source_ip_and_region_conditions_apply_to_rdma_requests() {
 async fn rdma_and_http_need_same_permissions() {
     let model = native_front::model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let client = rdma_server.client(Provider::Shm, ALICE).await;
+    let client = rdma_server.connect_client(Provider::Shm, ALICE).await;
     let body = client.buffer(1).await.unwrap().freeze();
     let tagged_options = PutOptions {
         headers: Headers(vec![("x-amz-tagging".into(), "a=b".into())]),
@@ -137,8 +139,8 @@ async fn rdma_and_http_need_same_permissions() {
             .unwrap()
             .object
     };
-    let object = head_object().await;
-    assert_eq!(object.headers.get("x-amz-tagging-count"), Some("1"));
+    let object_info = head_object().await;
+    assert_eq!(object_info.headers.get("x-amz-tagging-count"), Some("1"));
     set_deny_policy(
         &model,
         "photos",
@@ -150,7 +152,7 @@ async fn rdma_and_http_need_same_permissions() {
     assert_eq!(head_object().await.headers.get("x-amz-tagging-count"), None);
 
     set_deny_policy(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
-    let if_match = Precondition::Match(vec![object.etag]);
+    let if_match = Precondition::Match(vec![object_info.etag]);
     let if_match_options = PutOptions {
         precondition: if_match.clone(),
         ..PutOptions::default()
@@ -202,7 +204,7 @@ async fn deny_policy_on_target_bucket_stops_access_log_delivery() {
         (json!({"Bool": {"aws:PrincipalIsAWSService": "false"}}), 1),
     ] {
         let model = native_front::model_with_bucket().await;
-        let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
+        let server = ModelServer::start_with_model(model.clone(), HttpConfig::default()).await;
         for request in [
             put_request("/logs", ""),
             put_request("/photos?logging", logging_xml),
@@ -266,7 +268,7 @@ async fn stored_policy_statements_that_can_never_match_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rename_is_rejected_if_a_deny_policy_names_the_user_by_arn_without_its_id() {
+async fn user_rename_is_rejected_if_it_would_escape_a_deny_policy() {
     let model = native_front::model_with_bucket().await;
     model.add_user("ROOT", "root-secret-key", true);
     set_deny_policy(
@@ -277,7 +279,7 @@ async fn rename_is_rejected_if_a_deny_policy_names_the_user_by_arn_without_its_i
         json!({}),
     )
     .await;
-    let server = ModelServer::with_model(model, HttpConfig::default()).await;
+    let server = ModelServer::start_with_model(model, HttpConfig::default()).await;
     let rename_form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
     let request = TestRequest::new("POST", "/", ("ROOT", "root-secret-key"))
         .body(rename_form)
@@ -292,7 +294,7 @@ async fn rename_is_rejected_if_a_deny_policy_names_the_user_by_arn_without_its_i
 }
 
 #[test]
-fn principal_ids_are_stored_from_feature_level_4_on() {
+fn principal_ids_are_stored_only_at_feature_level_4_or_higher() {
     let principal_ids = PrincipalIds::from([(
         "arn:aws:iam::000000000000:user/alice".to_owned(),
         "AIDA1".to_owned(),

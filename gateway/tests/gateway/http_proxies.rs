@@ -19,31 +19,31 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
 /// Sends one GET for each set of forwarding headers. Returns the statuses of the responses, and the
 /// source addresses that the audit log recorded for the GETs.
 async fn send_gets_via_proxies(
-    proxies: TrustedProxies,
+    trusted_proxies: TrustedProxies,
     forwarding_header_sets: &[&[(&str, &str)]],
 ) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let audit_log_path = dir.path().join("audit.log");
-    let target = AuditTarget::File(LogFileConfig {
+    let audit_target = AuditTarget::File(LogFileConfig {
         path: audit_log_path.clone(),
         rotate_bytes: 0,
         max_rotated_files: 1,
     });
     let audit_log = AuditLog::open(AuditConfig {
-        target,
+        target: audit_target,
         on_failure: OnFailure::DropLines,
     })
     .unwrap();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let config = HttpConfig {
-        trusted_proxies: proxies,
+        trusted_proxies,
         audit: audit_log.clone(),
         ..HttpConfig::default()
     };
-    let server = ModelServer::with_model(model, config).await;
-    for audit_log_path in ["/photos", "/photos/a"] {
-        let response = TestRequest::new("PUT", audit_log_path, ALICE)
+    let server = ModelServer::start_with_model(model, config).await;
+    for path in ["/photos", "/photos/a"] {
+        let response = TestRequest::new("PUT", path, ALICE)
             .header("content-length", "0")
             .send(server.address)
             .await;
@@ -72,13 +72,13 @@ async fn send_gets_via_proxies(
     server.stop().await;
     audit_log.close().await;
     let log_text = std::fs::read_to_string(&audit_log_path).unwrap();
-    let source_address = |line: &str| {
-        let line: serde_json::Value = serde_json::from_str(line).unwrap();
-        line["source"].as_str().unwrap_or("nobody").to_owned()
+    let parse_source_address = |line: &str| {
+        let entry: serde_json::Value = serde_json::from_str(line).unwrap();
+        entry["source"].as_str().unwrap_or("nobody").to_owned()
     };
     (
         statuses,
-        log_text.lines().skip(2).map(source_address).collect(),
+        log_text.lines().skip(2).map(parse_source_address).collect(),
     )
 }
 

@@ -25,14 +25,14 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         (
             "small",
             Quota {
-                bytes: Some(20 << 20),
+                max_bytes: Some(20 << 20),
                 ..Quota::default()
             },
         ),
         (
             "few",
             Quota {
-                objects: Some(3),
+                max_objects: Some(3),
                 ..Quota::default()
             },
         ),
@@ -47,11 +47,11 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             create_response.text()
         );
         let config = gateway.metadata().refresh_config().await.unwrap();
-        let bucket_id: BucketId = config.buckets[&BucketName::new(bucket_name).unwrap()].id;
+        let bucket: BucketId = config.buckets[&BucketName::new(bucket_name).unwrap()].id;
         let wait_for_usage_count = async || {
             while gateway
                 .metadata()
-                .bucket_usages(&[bucket_id])
+                .bucket_usages(&[bucket])
                 .await
                 .unwrap()
                 .is_none()
@@ -69,10 +69,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             text: Some(quota.to_string()),
         };
         cluster
-            .run_command(ClusterCommand::ChangeBucket {
-                bucket: bucket_id,
-                change,
-            })
+            .run_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
             .await;
     }
     scripts::run_python_script(

@@ -1,7 +1,7 @@
 //! Tests the health and readiness probes against a real gateway, nodes and metadata replicas, all
 //! running in this process.
 
-use crate::support::client::send;
+use crate::support::client::send_on_new_connection;
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ async fn send_probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    let response = send(address, request).await;
+    let response = send_on_new_connection(address, request).await;
     (response.status, response.text())
 }
 
@@ -62,9 +62,9 @@ async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>)
 async fn readiness_probe_reports_why_gateway_cannot_serve() {
     let mut cluster = Cluster::start(3, 1).await;
     let gateway = cluster.start_gateway().await;
-    let server = bind_http(gateway.clone(), loopback_config()).await.unwrap();
-    let address = server.local_addr();
-    let server_task = tokio::spawn(server.run(std::future::pending()));
+    let http_server = bind_http(gateway.clone(), loopback_config()).await.unwrap();
+    let address = http_server.local_addr();
+    let server_task = tokio::spawn(http_server.run(std::future::pending()));
     wait_for_readiness(address, None).await;
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
@@ -84,7 +84,7 @@ async fn readiness_probe_reports_why_gateway_cannot_serve() {
 async fn requests_during_startup_get_service_unavailable() {
     let socket = ListenSocket::bind(&loopback_config()).await.unwrap();
     let address = socket.local_addr();
-    let run_probes = async {
+    let probes_future = async {
         wait_for_readiness(address, Some("the gateway is starting")).await;
         assert_eq!(
             send_probe(address, "/photos/k").await.0,
@@ -94,6 +94,6 @@ async fn requests_during_startup_get_service_unavailable() {
     };
     tokio::select! {
         () = socket.serve_not_ready("the gateway is starting") => {}
-        () = run_probes => {}
+        () = probes_future => {}
     }
 }

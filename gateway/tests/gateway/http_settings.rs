@@ -37,7 +37,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
     )
     .await;
     cluster
-        .run_command(ClusterCommand::SetTime { now_ms: now_ms() })
+        .run_cluster_command(ClusterCommand::SetTime { now_ms: now_ms() })
         .await;
     run_boto3_script(address).await;
 
@@ -63,7 +63,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
     for cluster_time_ms in [None, Some(retain_until_ms - 1)] {
         if let Some(now_ms) = cluster_time_ms {
             cluster
-                .run_command(ClusterCommand::SetTime { now_ms })
+                .run_cluster_command(ClusterCommand::SetTime { now_ms })
                 .await;
         }
         let error_response = try_delete_version().await;
@@ -74,7 +74,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
     }
 
     cluster
-        .run_command(ClusterCommand::SetTime {
+        .run_cluster_command(ClusterCommand::SetTime {
             now_ms: retain_until_ms,
         })
         .await;

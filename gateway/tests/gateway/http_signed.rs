@@ -1,6 +1,6 @@
 //! Tests of signature variants, signing regions, POST form responses and TLS clients.
 
-use crate::support::client::{TestRequest, send};
+use crate::support::client::{TestRequest, send_on_new_connection};
 use crate::support::model::Model;
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
@@ -20,7 +20,7 @@ async fn start_server_with_bucket(config: HttpConfig) -> ModelServer {
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let region = config.region.clone();
-    let server = ModelServer::with_model(model, config).await;
+    let server = ModelServer::start_with_model(model, config).await;
     let create_response = TestRequest::new("PUT", "/photos", ALICE)
         .region(&region)
         .send(server.address)
@@ -52,23 +52,25 @@ async fn signed_date_header_can_replace_x_amz_date() {
     assert_eq!(get_request.send(server.address).await.text(), "x");
     // A changed date invalidates the signature, and a missing date is rejected.
     let mut tampered_request = get_request.build(server.address);
-    let future_timestamp = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
-    let future_timestamp = OffsetDateTime::from_unix_timestamp(future_timestamp)
+    let future_unix_seconds = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
+    let future_date_text = OffsetDateTime::from_unix_timestamp(future_unix_seconds)
         .unwrap()
         .format(&Rfc3339)
         .unwrap();
     tampered_request.headers_mut().insert(
         "date",
-        future_timestamp.replace(['-', ':'], "").parse().unwrap(),
+        future_date_text.replace(['-', ':'], "").parse().unwrap(),
     );
     assert_eq!(
-        send(server.address, tampered_request).await.code(),
+        send_on_new_connection(server.address, tampered_request)
+            .await
+            .code(),
         "SignatureDoesNotMatch"
     );
     let mut undated_request = get_request.build(server.address);
     undated_request.headers_mut().remove("date");
     assert!(
-        send(server.address, undated_request)
+        send_on_new_connection(server.address, undated_request)
             .await
             .status
             .is_client_error()
@@ -118,7 +120,7 @@ async fn wrong_region_error_names_the_right_region() {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    let error_text = send(server.address, request).await.text();
+    let error_text = send_on_new_connection(server.address, request).await.text();
     assert!(
         error_text.contains("<Region>eu-test-1</Region>"),
         "{error_text}"
@@ -174,14 +176,14 @@ fn sigv2_form_request(
     extra_fields: &[(&str, &str)],
 ) -> Request<Full<Bytes>> {
     let fields = [&[("key", "a b/ä")], extra_fields].concat();
-    let conditions: Vec<String> = fields
+    let policy_conditions: Vec<String> = fields
         .iter()
         .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
         .collect();
-    let expires_at = expires_at.format(&Rfc3339).unwrap();
+    let expiration_text = expires_at.format(&Rfc3339).unwrap();
     let policy = format!(
-        "{{\"expiration\":\"{expires_at}\",\"conditions\":[{}]}}",
-        conditions.join(",")
+        "{{\"expiration\":\"{expiration_text}\",\"conditions\":[{}]}}",
+        policy_conditions.join(",")
     );
     let base64_policy = STANDARD.encode(policy);
     let signing_key = hmac::Key::new(
@@ -189,11 +191,11 @@ fn sigv2_form_request(
         credentials.1.as_bytes(),
     );
     let mac = hmac::sign(&signing_key, base64_policy.as_bytes());
-    let signature = STANDARD.encode(mac);
+    let base64_signature = STANDARD.encode(mac);
     let signature_fields = [
         ("AWSAccessKeyId", credentials.0),
         ("policy", &base64_policy),
-        ("signature", &signature),
+        ("signature", &base64_signature),
     ];
     let mut body = String::new();
     for (name, value) in fields.iter().chain(&signature_fields) {
@@ -213,7 +215,7 @@ async fn post_forms_accept_sigv2_unless_disabled() {
     let server = start_server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
     let error_code = async |credentials, expires_at| {
-        send(
+        send_on_new_connection(
             server.address,
             sigv2_form_request(credentials, expires_at, &[]),
         )
@@ -243,7 +245,7 @@ async fn post_forms_accept_sigv2_unless_disabled() {
     })
     .await;
     assert_eq!(
-        send(server.address, sigv2_form_request(ALICE, future_time, &[]))
+        send_on_new_connection(server.address, sigv2_form_request(ALICE, future_time, &[]))
             .await
             .code(),
         "AccessDenied"
@@ -261,7 +263,7 @@ async fn form_violating_its_policy_is_denied() {
     let tampered_body = String::from_utf8(body.to_vec())
         .unwrap()
         .replace("a b/ä", "other");
-    let error_response = send(
+    let error_response = send_on_new_connection(
         server.address,
         Request::from_parts(parts, Full::new(tampered_body.into())),
     )
@@ -275,7 +277,7 @@ async fn form_violating_its_policy_is_denied() {
         error_text.contains("Invalid according to Policy: Policy Condition failed: "),
         "{error_text}"
     );
-    let expired_error_text = send(
+    let expired_error_text = send_on_new_connection(
         server.address,
         sigv2_form_request(ALICE, future_time - Duration::HOUR * 2, &[]),
     )
@@ -309,7 +311,7 @@ async fn location_scheme_is_taken_only_from_trusted_proxies() {
                 .headers_mut()
                 .insert("x-forwarded-proto", scheme.parse().unwrap());
         }
-        let response = send(server.address, request).await;
+        let response = send_on_new_connection(server.address, request).await;
         assert_eq!(
             response.headers["location"].to_str().unwrap(),
             format!("{expected_scheme}://s3.example.com:81/photos/a%20b/%C3%A4")
@@ -331,7 +333,7 @@ async fn form_response_has_object_location() {
         } else {
             &status_field
         };
-        let response = send(
+        let response = send_on_new_connection(
             server.address,
             sigv2_form_request(ALICE, future_time, extra_fields),
         )
@@ -347,19 +349,22 @@ async fn form_response_has_object_location() {
             (&expected_location.parse().unwrap(), &etag.parse().unwrap())
         );
         if expected_status == 201 {
-            let text = response.text();
+            let response_xml = response.text();
             for xml_fragment in [
                 &format!("<Location>{expected_location}</Location>"),
                 "<Bucket>photos</Bucket>",
                 "<Key>a b/ä</Key>",
                 &format!("<ETag>{}</ETag>", etag.replace('"', "&quot;")),
             ] {
-                assert!(text.contains(xml_fragment), "{xml_fragment}: {text}");
+                assert!(
+                    response_xml.contains(xml_fragment),
+                    "{xml_fragment}: {response_xml}"
+                );
             }
         }
     }
     let redirect_fields = [("success_action_redirect", "http://example.com/done")];
-    let response = send(
+    let response = send_on_new_connection(
         server.address,
         sigv2_form_request(ALICE, future_time, &redirect_fields),
     )
@@ -400,7 +405,7 @@ async fn benchmark_client_supports_tls() {
     let tls_files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let server = ModelServer::with_model(
+    let server = ModelServer::start_with_model(
         model,
         HttpConfig {
             tls: Some(tls_files.clone()),

@@ -44,18 +44,18 @@ fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> Clust
 
 /// Replaces the secret from which session credentials are derived.
 async fn set_cluster_session_secret(cluster: &Cluster, config: &Config, secret_byte: u8) {
-    let key_document = (
+    let secret_document = (
         SESSION_SECRET_DOCUMENT.to_owned(),
         Some(new_session_secret_document([secret_byte; 32])),
     );
-    let revision = config.identities.revision;
+    let expected_revision = config.identities.revision;
     let change = IdentityChange {
-        expected_revision: revision,
-        documents: vec![key_document],
+        expected_revision,
+        documents: vec![secret_document],
         ..IdentityChange::default()
     };
     cluster
-        .run_command(ClusterCommand::ChangeIdentities { change })
+        .run_cluster_command(ClusterCommand::ChangeIdentities { change })
         .await;
 }
 
@@ -82,7 +82,7 @@ fn issue_credentials(
     let token = keyring
         .issue_token(&session, config, rand::random())
         .unwrap();
-    let secret_key = keyring.secret_key(&session.access_key);
+    let secret_key = keyring.derive_secret_key(&session.access_key);
     (session.access_key, secret_key, token)
 }
 
@@ -91,7 +91,8 @@ fn client_config_for_session(
     provider: Provider,
     session_credentials: &(String, String, String),
 ) -> ClientConfig {
-    let mut config = rdma_server.config(provider, (&session_credentials.0, &session_credentials.1));
+    let mut config =
+        rdma_server.client_config(provider, (&session_credentials.0, &session_credentials.1));
     config.session_token = Some(session_credentials.2.clone());
     config.retry.attempts_max = 1;
     config
@@ -132,7 +133,9 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     let gateway = cluster.start_gateway().await;
     let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
     let (address, server_task) = spawn_http_server(&gateway).await;
-    cluster.run_command(upsert_alice_command(true)).await;
+    cluster
+        .run_cluster_command(upsert_alice_command(true))
+        .await;
     let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
     set_cluster_session_secret(&cluster, &*refresh_config().await, 1).await;
     let config = refresh_config().await;
@@ -160,8 +163,8 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             issue_credentials(&config, "SHORT", SHORT_CREDENTIALS_LIFETIME);
         let client = connect(&short_lived_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
-        let (elapsed, code) = wait_for_rejection(&client).await;
-        assert_eq!(code, "ExpiredToken");
+        let (elapsed, error_code) = wait_for_rejection(&client).await;
+        assert_eq!(error_code, "ExpiredToken");
         assert!(
             elapsed < SHORT_CREDENTIALS_LIFETIME + rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
             "{elapsed:?}"
@@ -175,9 +178,9 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         assert_eq!(expired_request.send(address).await.code(), "ExpiredToken");
 
         let valid_credentials = issue_credentials(&config, "GOOD", one_hour);
-        let other_sessions_token = issue_credentials(&config, "OTHER", one_hour).2;
+        let other_session_token = issue_credentials(&config, "OTHER", one_hour).2;
         for token in [
-            Some(other_sessions_token),
+            Some(other_session_token),
             Some("nonsense".to_owned()),
             Some(String::new()),
             None,
@@ -195,30 +198,36 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
 
         let client = connect(&valid_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
-        cluster.run_command(upsert_alice_command(false)).await;
-        let (elapsed, code) = wait_for_rejection(&client).await;
-        assert_eq!(code, "AccessDenied");
+        cluster
+            .run_cluster_command(upsert_alice_command(false))
+            .await;
+        let (elapsed, error_code) = wait_for_rejection(&client).await;
+        assert_eq!(error_code, "AccessDenied");
         assert!(
             elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
-        cluster.run_command(upsert_alice_command(true)).await;
+        cluster
+            .run_cluster_command(upsert_alice_command(true))
+            .await;
 
         let client = connect(&valid_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
         cluster
-            .run_command(upsert_alice_with_secret_command("renewed-secret-key", true))
+            .run_cluster_command(upsert_alice_with_secret_command("renewed-secret-key", true))
             .await;
-        let (elapsed, code) = wait_for_rejection(&client).await;
+        let (elapsed, error_code) = wait_for_rejection(&client).await;
         assert!(
-            code == "AccessDenied" && elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
-            "{code} {elapsed:?}"
+            error_code == "AccessDenied" && elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
+            "{error_code} {elapsed:?}"
         );
         assert!(
             connect(&valid_credentials).await.is_err(),
             "the session should be invalid after the user's secret key changed"
         );
-        cluster.run_command(upsert_alice_command(true)).await;
+        cluster
+            .run_cluster_command(upsert_alice_command(true))
+            .await;
     }
 
     let client = Client::connect(client_config_for_session(
@@ -230,10 +239,10 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     .unwrap();
     put_and_head(&client).await.unwrap();
     set_cluster_session_secret(&cluster, &*refresh_config().await, 2).await;
-    let (elapsed, code) = wait_for_rejection(&client).await;
+    let (elapsed, error_code) = wait_for_rejection(&client).await;
     assert!(
-        code == "AccessDenied" && elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
-        "{code} {elapsed:?}"
+        error_code == "AccessDenied" && elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
+        "{error_code} {elapsed:?}"
     );
     drop(client);
     server_task.abort();

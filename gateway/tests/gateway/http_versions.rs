@@ -108,7 +108,7 @@ async fn versioning_matches_s3_for_boto3() {
 /// Here, the first gateway enables versioning while the second still has the bucket cached as
 /// unversioned. Each check needs a new bucket, because its first request refreshes that cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versions_work_with_stale_settings() {
+async fn versioning_works_with_stale_cache() {
     let cluster = Cluster::start(14, 1).await;
     let (first_gateway, second_gateway) = (
         HttpGateway::start_on_cluster(&cluster).await,
@@ -117,7 +117,7 @@ async fn versions_work_with_stale_settings() {
     let versioning_xml =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let mut bucket_number = 0;
-    let mut create_versioned_bucket = async || {
+    let mut create_bucket_with_versions = async || {
         bucket_number += 1;
         let path = format!("/bucket-{bucket_number}");
         assert_eq!(
@@ -151,7 +151,7 @@ async fn versions_work_with_stale_settings() {
             .await;
         (path, version_id)
     };
-    let (path, version_id) = create_versioned_bucket().await;
+    let (path, version_id) = create_bucket_with_versions().await;
     assert_eq!(
         second_gateway
             .request("GET", &format!("{path}/k?versionId={version_id}"), "")
@@ -159,7 +159,7 @@ async fn versions_work_with_stale_settings() {
             .text(),
         "1"
     );
-    let (path, _) = create_versioned_bucket().await;
+    let (path, _) = create_bucket_with_versions().await;
     assert_eq!(
         second_gateway
             .request("GET", &format!("{path}/k?versionId=null"), "")
@@ -167,13 +167,13 @@ async fn versions_work_with_stale_settings() {
             .text(),
         "0"
     );
-    let (path, _) = create_versioned_bucket().await;
+    let (path, _) = create_bucket_with_versions().await;
     let listing = second_gateway
         .request("GET", &format!("{path}?versions"), "")
         .await
         .text();
     assert_eq!(listing.matches("<Version>").count(), 3, "{listing}");
-    let (path, version_id) = create_versioned_bucket().await;
+    let (path, version_id) = create_bucket_with_versions().await;
     assert_eq!(
         second_gateway
             .request("DELETE", &format!("{path}/k"), "")
@@ -188,7 +188,7 @@ async fn versions_work_with_stale_settings() {
             .text(),
         "1"
     );
-    let (path, _) = create_versioned_bucket().await;
+    let (path, _) = create_bucket_with_versions().await;
     assert_eq!(
         second_gateway.request("DELETE", &path, "").await.code(),
         "BucketNotEmpty"

@@ -42,11 +42,11 @@ fn percent_encode(key: &str) -> String {
 }
 
 fn percent_decode(text: &str) -> String {
-    let mut chunks = text.split('%');
-    let mut bytes = chunks.next().unwrap().as_bytes().to_vec();
-    for chunk in chunks {
-        bytes.push(u8::from_str_radix(&chunk[..2], 16).unwrap());
-        bytes.extend_from_slice(&chunk.as_bytes()[2..]);
+    let mut escaped_segments = text.split('%');
+    let mut bytes = escaped_segments.next().unwrap().as_bytes().to_vec();
+    for segment in escaped_segments {
+        bytes.push(u8::from_str_radix(&segment[..2], 16).unwrap());
+        bytes.extend_from_slice(&segment.as_bytes()[2..]);
     }
     String::from_utf8(bytes).unwrap()
 }
@@ -66,27 +66,25 @@ fn parse_keys(xml: &str, allows_illegal_char_references: bool) -> Result<Vec<Str
             Event::End(tag) if tag.name().as_ref() == b"Key" => {
                 keys.push(std::mem::take(&mut text));
             }
-            Event::Text(chunk) => {
-                for character in chunk.xml10_content().unwrap().chars() {
+            Event::Text(text_event) => {
+                for character in text_event.xml10_content().unwrap().chars() {
                     text.push(check_character(character)?);
                 }
             }
-            Event::GeneralRef(entity_name) => {
-                match entity_name.decode().unwrap().strip_prefix("#x") {
-                    Some(digits) => {
-                        let character =
-                            char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
-                        text.push(if allows_illegal_char_references {
-                            character
-                        } else {
-                            check_character(character)?
-                        });
-                    }
-                    None => {
-                        text.push_str(resolve_xml_entity(&entity_name.decode().unwrap()).unwrap());
-                    }
+            Event::GeneralRef(reference) => match reference.decode().unwrap().strip_prefix("#x") {
+                Some(digits) => {
+                    let character =
+                        char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
+                    text.push(if allows_illegal_char_references {
+                        character
+                    } else {
+                        check_character(character)?
+                    });
                 }
-            }
+                None => {
+                    text.push_str(resolve_xml_entity(&reference.decode().unwrap()).unwrap());
+                }
+            },
             Event::Eof => return Ok(keys),
             _ => {}
         }
@@ -151,8 +149,8 @@ async fn put_list_and_delete(server: &ModelServer, key: &str) -> Result<(), Stri
     }
     match server.model.object_and_upload_counts() {
         (0, 0) => Ok(()),
-        remaining_counts => Err(format!(
-            "objects and uploads remain after the deletion: {remaining_counts:?}"
+        object_and_upload_counts => Err(format!(
+            "objects and uploads remain after the deletion: {object_and_upload_counts:?}"
         )),
     }
 }
@@ -293,15 +291,16 @@ async fn xml_is_parsed_like_s3() {
     .await
     .text();
     assert_eq!(parse_keys(&part_listing, false), Ok(Vec::new()));
-    let complete_request = |part: &str| {
-        let part_list =
-            format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
+    let complete_request = |part_elements: &str| {
+        let complete_xml = format!(
+            "<CompletedMultipartUpload><Part>{part_elements}</Part></CompletedMultipartUpload>"
+        );
         TestRequest::new("POST", &format!("/photos/a%01?uploadId={upload_id}"), ALICE)
-            .body(part_list)
+            .body(complete_xml)
     };
     let part_xml =
         |part_number: &str| format!("<PartNumber>{part_number}</PartNumber><ETag>{etag}</ETag>");
-    for (invalid_part, expected_code) in [
+    for (invalid_part_elements, expected_code) in [
         (part_xml("1,5"), "MalformedXML"),
         (part_xml("1") + "<Unknown/>", "MalformedXML"),
         (
@@ -309,11 +308,13 @@ async fn xml_is_parsed_like_s3() {
             "InvalidRequest",
         ),
     ] {
-        let response = complete_request(&invalid_part).send(server.address).await;
+        let response = complete_request(&invalid_part_elements)
+            .send(server.address)
+            .await;
         assert_eq!(
             (response.status, response.code().as_str()),
             (StatusCode::BAD_REQUEST, expected_code),
-            "{invalid_part}"
+            "{invalid_part_elements}"
         );
         assert!(response.text().contains("<Message>"), "{}", response.text());
     }
@@ -374,14 +375,14 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         ("a%2Bb", "plus"),
         ("%C3%A4", "letter"),
     ] {
-        let encoded_source_key = format!("/photos/{encoded_source_key}");
+        let copy_source = format!("/photos/{encoded_source_key}");
         let copy_request = |destination_path: &str| {
             TestRequest::new("PUT", destination_path, ALICE)
-                .header("x-amz-copy-source", &encoded_source_key)
+                .header("x-amz-copy-source", &copy_source)
         };
         send_ok(&server, copy_request("/photos/copy")).await;
         let get_response = send_ok(&server, TestRequest::new("GET", "/photos/copy", ALICE)).await;
-        assert_eq!(get_response.text(), expected_body, "{encoded_source_key}");
+        assert_eq!(get_response.text(), expected_body, "{copy_source}");
         let part_response = send_ok(
             &server,
             copy_request(&format!("/photos/parts?partNumber=1&uploadId={upload_id}")),
@@ -391,7 +392,7 @@ async fn plus_in_copy_source_is_decoded_as_space() {
         let etag = get_response.headers["etag"].to_str().unwrap();
         assert!(
             part_response.replace("&quot;", "\"").contains(etag),
-            "{encoded_source_key}: {part_response}"
+            "{copy_source}: {part_response}"
         );
     }
     server.stop().await;

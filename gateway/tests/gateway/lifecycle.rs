@@ -34,7 +34,7 @@ async fn start_short_day_gateway(cluster: &Cluster) -> Gateway {
 async fn keep_cluster_time_current(cluster: &Cluster) {
     loop {
         cluster
-            .run_command(ClusterCommand::SetTime {
+            .run_cluster_command(ClusterCommand::SetTime {
                 now_ms: tenfour_ops::now_ms(),
             })
             .await;
@@ -49,18 +49,18 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let locked_settings = BucketSettings {
+    let object_lock_settings = BucketSettings {
         versioning: Versioning::Enabled,
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
     let (bucket_name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
     cluster
-        .run_command(ClusterCommand::CreateBucketWithSettings {
+        .run_cluster_command(ClusterCommand::CreateBucketWithSettings {
             name: bucket_name,
             owner,
             created_ms: 1,
-            settings: locked_settings,
+            settings: object_lock_settings,
         })
         .await;
     let gateway = start_short_day_gateway(&cluster).await;
@@ -91,7 +91,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     println!("{}", stdout_and_stderr(&output));
     assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     let counters = gateway.counters();
-    for (bucket_name, counter) in [
+    for (item_kind, counter) in [
         ("objects", &counters.lifecycle_expired_objects),
         ("versions", &counters.lifecycle_expired_versions),
         ("markers", &counters.lifecycle_removed_delete_markers),
@@ -99,7 +99,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     ] {
         assert!(
             counter.load(Ordering::Relaxed) > 0,
-            "no expired {bucket_name} were counted in the gateway's lifecycle metrics"
+            "no expired {item_kind} were counted in the gateway's lifecycle metrics"
         );
     }
     drop(lifecycle_task);
@@ -144,12 +144,12 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = start_short_day_gateway(&cluster).await;
     let config = gateway.metadata().refresh_config().await.unwrap();
-    let bucket_id = config.buckets[&BucketName::new("bucket").unwrap()].id;
+    let bucket = config.buckets[&BucketName::new("bucket").unwrap()].id;
     let group_id = gateway.metadata().index_groups()[0];
     let is_in_group = |key: &String| {
         gateway
             .metadata()
-            .group_of(bucket_id, &ObjectKey::new(key).unwrap())
+            .group_of(bucket, &ObjectKey::new(key).unwrap())
             == group_id
     };
     let keys: Vec<String> = (10..99)
@@ -181,17 +181,14 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
             rules,
             transition_minimum: None,
         }
-        .to_text(),
+        .to_json(),
     );
     let change = BucketChange::Document {
         name: DOCUMENT_NAME.to_owned(),
         text: lifecycle_document,
     };
     cluster
-        .run_command(ClusterCommand::ChangeBucket {
-            bucket: bucket_id,
-            change,
-        })
+        .run_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
         .await;
 
     // The cluster time never moves backwards. Set it a year ahead of the real clock, so that only
@@ -199,16 +196,16 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     let day_ms = DAY_LENGTH.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster
-        .run_command(ClusterCommand::SetTime {
+        .run_cluster_command(ClusterCommand::SetTime {
             now_ms: midnight_ms + 1,
         })
         .await;
     let last_scanned_key = Some(ObjectKey::new(&keys[1]).unwrap());
     let checkpoint = LifecycleScanProgress {
         midnight_ms,
-        bucket: bucket_id,
-        after: last_scanned_key,
-        rows: 2,
+        bucket,
+        after_key: last_scanned_key,
+        scanned_count: 2,
         ..LifecycleScanProgress::default()
     };
     let command_id = CommandId {
@@ -217,7 +214,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     };
     let envelope = Envelope {
         id: command_id,
-        config: ConfigVersion(u64::MAX),
+        config_version: ConfigVersion(u64::MAX),
         command: IndexCommand::RecordLifecycleProgress(checkpoint),
     };
     gateway
@@ -228,7 +225,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
         .unwrap();
     let lifecycle_task = gateway.start_lifecycle();
     let progress = wait_for_scan_to_finish(&gateway, group_id, midnight_ms).await;
-    assert_eq!((progress.rows, progress.removed_count), (3, 1));
+    assert_eq!((progress.scanned_count, progress.removed_count), (3, 1));
     assert_eq!(
         which_keys_exist().await,
         [true, true, false],
@@ -236,12 +233,12 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     );
 
     cluster
-        .run_command(ClusterCommand::SetTime {
+        .run_cluster_command(ClusterCommand::SetTime {
             now_ms: midnight_ms + day_ms,
         })
         .await;
     let progress = wait_for_scan_to_finish(&gateway, group_id, midnight_ms + day_ms).await;
-    assert_eq!((progress.rows, progress.removed_count), (2, 2));
+    assert_eq!((progress.scanned_count, progress.removed_count), (2, 2));
     assert_eq!(which_keys_exist().await, [false; 3]);
     drop(lifecycle_task);
     gateway.shutdown().await;

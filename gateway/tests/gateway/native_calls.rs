@@ -6,15 +6,15 @@ use crate::support::rdma_front::{self, RdmaTestServer, eventually};
 use std::time::Duration;
 use tenfour_client::native::{Client, Error, GetOptions, PutOptions};
 use tenfour_rdma::Provider;
-use tenfour_types::native::{Precondition, REQUESTS_MAX};
+use tenfour_types::native::{OUTSTANDING_REQUESTS_MAX, Precondition};
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_share_one_connection() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let client = rdma_server.client(provider, ALICE).await;
-        let calls = (0..200_usize).map(|object_number| {
+        let client = rdma_server.connect_client(provider, ALICE).await;
+        let round_trips = (0..200_usize).map(|object_number| {
             let client = client.clone();
             async move {
                 let bytes: Vec<u8> = (0..object_number * 137)
@@ -34,7 +34,7 @@ async fn concurrent_calls_share_one_connection() {
                 );
             }
         });
-        futures::future::join_all(calls).await;
+        futures::future::join_all(round_trips).await;
         assert_eq!(rdma_server.status.connection_count(), 1);
         drop(client);
         rdma_server.wait_until_idle().await;
@@ -46,7 +46,7 @@ async fn concurrent_calls_share_one_connection() {
 async fn buckets_are_created_listed_and_removed() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let client = rdma_server.client(provider, ALICE).await;
+        let client = rdma_server.connect_client(provider, ALICE).await;
         let error_code =
             |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
@@ -55,8 +55,8 @@ async fn buckets_are_created_listed_and_removed() {
             .await
             .expect("recreating an owned bucket should succeed");
         let buckets = client.list_buckets().await.unwrap();
-        let names: Vec<_> = buckets.iter().map(|bucket| bucket.name.as_str()).collect();
-        assert_eq!(names, ["made", "photos"]);
+        let bucket_names: Vec<_> = buckets.iter().map(|bucket| bucket.name.as_str()).collect();
+        assert_eq!(bucket_names, ["made", "photos"]);
         assert!(buckets.iter().all(|bucket| bucket.created_ms > 0));
         client.delete_bucket("made").await.unwrap();
         assert_eq!(
@@ -83,9 +83,9 @@ async fn buckets_are_created_listed_and_removed() {
 async fn reads_survive_connection_loss() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let client = rdma_server.client(provider, ALICE).await;
+        let client = rdma_server.connect_client(provider, ALICE).await;
         put_bytes(&client, "k", &[7; 1000]).await.unwrap();
-        let reads = (0..4 * REQUESTS_MAX).map(|_| {
+        let reads = (0..4 * OUTSTANDING_REQUESTS_MAX).map(|_| {
             let client = client.clone();
             async move {
                 let destination_buffer = client.buffer(1000).await.unwrap();
@@ -122,7 +122,7 @@ async fn client_fails_over_from_stopping_gateway() {
     })
     .await;
     let second_gateway = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let mut config = first_gateway.config(Provider::Tcp, ALICE);
+    let mut config = first_gateway.client_config(Provider::Tcp, ALICE);
     config
         .endpoints
         .push(second_gateway.endpoint(Provider::Tcp));
@@ -177,7 +177,7 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let mut config = rdma_server.config(Provider::Tcp, ALICE);
+    let mut config = rdma_server.client_config(Provider::Tcp, ALICE);
     config.answer_deadline = Duration::from_millis(300);
     let client = Client::connect(config.clone()).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
@@ -231,15 +231,15 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     // If the client opts in with `retry.overwrite`, an unconditional PUT is retried.
     config.retry.overwrite = true;
-    let overwrite_client = Client::connect(config).await.unwrap();
-    let body = overwrite_client.buffer(100).await.unwrap().freeze();
+    let retrying_client = Client::connect(config).await.unwrap();
+    let body = retrying_client.buffer(100).await.unwrap().freeze();
     model.hang_next_write.store(true, Relaxed);
-    overwrite_client
+    retrying_client
         .put_object("photos", "a", &body, &put_options(Precondition::None))
         .await
         .unwrap();
     assert_eq!(model.put_count.load(Relaxed), 5);
-    drop((overwrite_client, client));
+    drop((retrying_client, client));
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;
 }
@@ -249,7 +249,7 @@ async fn denied_retry_leaves_first_attempts_outcome_unknown() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let mut config = rdma_server.config(Provider::Tcp, ALICE);
+    let mut config = rdma_server.client_config(Provider::Tcp, ALICE);
     config.retry.overwrite = true;
     let client = Client::connect(config).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
@@ -287,7 +287,7 @@ async fn denied_retry_leaves_first_attempts_outcome_unknown() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn put_from_unregistered_memory_waits_for_client_pool_until_timeout() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let mut config = rdma_server.config(Provider::Shm, ALICE);
+    let mut config = rdma_server.client_config(Provider::Shm, ALICE);
     (config.pool_bytes, config.answer_deadline) = (1 << 20, Duration::from_millis(300));
     config.retry.attempts_max = 1;
     let client = Client::connect(config).await.unwrap();

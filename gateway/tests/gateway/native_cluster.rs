@@ -63,8 +63,8 @@ impl ClusterFixture {
         }
     }
 
-    pub async fn client(&self, provider: Provider) -> Client {
-        let mut config = self.rdma_server.config(provider, ROOT_CREDENTIALS);
+    pub async fn connect_client(&self, provider: Provider) -> Client {
+        let mut config = self.rdma_server.client_config(provider, ROOT_CREDENTIALS);
         config.pool_bytes = 160 << 20;
         Client::connect(config).await.unwrap()
     }
@@ -91,7 +91,7 @@ impl ClusterFixture {
     }
 }
 
-pub async fn buffer_with(client: &Client, bytes: &[u8]) -> Frozen {
+pub async fn buffer_from_bytes(client: &Client, bytes: &[u8]) -> Frozen {
     let mut buffer = client.buffer(bytes.len()).await.unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
@@ -100,10 +100,10 @@ pub async fn buffer_with(client: &Client, bytes: &[u8]) -> Frozen {
 async fn read_with_client(
     client: &Client,
     key: &str,
-    buffer_bytes: usize,
+    buffer_len: usize,
     range: Range,
 ) -> Result<Vec<u8>, Error> {
-    let destination_buffer = client.buffer(buffer_bytes).await.unwrap();
+    let destination_buffer = client.buffer(buffer_len).await.unwrap();
     let options = GetOptions {
         range,
         ..GetOptions::default()
@@ -120,7 +120,7 @@ async fn read_with_client(
 async fn objects_of_every_size_round_trip_in_all_put_modes() {
     let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let client = fixture.client(provider).await;
+        let client = fixture.connect_client(provider).await;
         assert_eq!(client.transport().await.unwrap(), provider.to_string());
         for size in [0, 1, 4 << 10, 64 << 10, 1 << 20, 32 << 20] {
             let bytes = pseudo_random_bytes(size as u64 + 1, size);
@@ -137,7 +137,7 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
                     .put_object(
                         "bucket",
                         &key,
-                        &buffer_with(&client, &bytes).await,
+                        &buffer_from_bytes(&client, &bytes).await,
                         &options,
                     )
                     .await;
@@ -236,7 +236,9 @@ async fn objects_of_every_size_round_trip_in_all_put_modes() {
 async fn caller_provided_buffers_work_with_a_small_client_pool() {
     let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let mut config = fixture.rdma_server.config(provider, ROOT_CREDENTIALS);
+        let mut config = fixture
+            .rdma_server
+            .client_config(provider, ROOT_CREDENTIALS);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
         let mut transferred_bytes = 0;
@@ -329,9 +331,9 @@ async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_checksums_and_headers_match_s3() {
     let fixture = ClusterFixture::start().await;
-    let client = fixture.client(Provider::Shm).await;
-    let body = buffer_with(&client, b"hello world").await;
-    let crc = Checksum {
+    let client = fixture.connect_client(Provider::Shm).await;
+    let body = buffer_from_bytes(&client, b"hello world").await;
+    let crc32_checksum = Checksum {
         kind: ChecksumKind::Crc32,
         value: vec![0x0d, 0x4a, 0x11, 0x85],
         parts: None,
@@ -342,7 +344,7 @@ async fn conditions_checksums_and_headers_match_s3() {
             ("x-amz-meta-of".into(), "me".into()),
         ]),
         precondition: Precondition::Absent,
-        checksum: Some(crc.clone()),
+        checksum: Some(crc32_checksum.clone()),
         ..PutOptions::default()
     };
     let put_result = client
@@ -353,7 +355,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         put_result.etag.to_string(),
         "5eb63bbbe01eeed093cb22bb8f5acdc3"
     );
-    assert_eq!(put_result.checksums, std::slice::from_ref(&crc));
+    assert_eq!(put_result.checksums, std::slice::from_ref(&crc32_checksum));
     let object_metadata = client
         .head_object("bucket", "k", &GetOptions::default())
         .await
@@ -361,7 +363,7 @@ async fn conditions_checksums_and_headers_match_s3() {
         .object;
     assert_eq!(
         (object_metadata.headers, object_metadata.checksums),
-        (options.headers.clone(), vec![crc.clone()])
+        (options.headers.clone(), vec![crc32_checksum.clone()])
     );
     let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
     // The same PUT now fails, because the object exists.
@@ -459,18 +461,18 @@ async fn conditions_checksums_and_headers_match_s3() {
             stored_checksums
         );
     }
-    let conditional_options = |if_match_tags, if_none_match_tags| GetOptions {
+    let conditional_options = |if_match_etags, if_none_match_etags| GetOptions {
         conditions: Conditions {
-            matches: if_match_tags,
-            none_matches: if_none_match_tags,
+            matches: if_match_etags,
+            none_matches: if_none_match_etags,
             ..Conditions::default()
         },
         ..GetOptions::default()
     };
     let destination_buffer = client.buffer(100).await.unwrap();
-    let if_none_match = conditional_options(None, Some(Tag::OneOf(vec![put_result.etag])));
+    let if_none_match_options = conditional_options(None, Some(Tag::OneOf(vec![put_result.etag])));
     let (destination_buffer, result) = client
-        .get_object("bucket", "k", destination_buffer, &if_none_match)
+        .get_object("bucket", "k", destination_buffer, &if_none_match_options)
         .await;
     assert!(matches!(result, Err(Error::NotModified)));
     let wrong_etag = tenfour_client::native::ETag {
@@ -512,11 +514,11 @@ async fn conditions_checksums_and_headers_match_s3() {
 async fn long_listings_and_part_lists_span_several_messages() {
     let fixture = ClusterFixture::start().await;
     let clients = [
-        fixture.client(Provider::Shm).await,
-        fixture.client(Provider::Tcp).await,
+        fixture.connect_client(Provider::Shm).await,
+        fixture.connect_client(Provider::Tcp).await,
     ];
     let [shm_client, tcp_client] = &clients;
-    let empty_body = buffer_with(shm_client, b"").await;
+    let empty_body = buffer_from_bytes(shm_client, b"").await;
     // Use long keys, so that a listing spans many RDMA protocol messages.
     let keys: Vec<String> = (0..300)
         .map(|number| format!("list/{number:04}/{}", "k".repeat(700)))
@@ -537,8 +539,8 @@ async fn long_listings_and_part_lists_span_several_messages() {
         Entry::Object { key, .. } => key.clone(),
         Entry::CommonPrefix(prefix) => prefix.clone(),
     };
-    for shm_client in &clients {
-        let listing = shm_client.list("bucket", &list_all_options).await.unwrap();
+    for client in &clients {
+        let listing = client.list("bucket", &list_all_options).await.unwrap();
         assert_eq!(
             listing.entries.iter().map(entry_key).collect::<Vec<_>>(),
             keys
@@ -549,7 +551,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             most: 3,
             ..list_all_options.clone()
         };
-        let first_page = shm_client.list("bucket", &delimiter_options).await.unwrap();
+        let first_page = client.list("bucket", &delimiter_options).await.unwrap();
         assert_eq!(
             first_page.entries.iter().map(entry_key).collect::<Vec<_>>(),
             ["list/0000/", "list/0001/", "list/0002/"]
@@ -560,7 +562,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..delimiter_options
         };
         assert_eq!(
-            shm_client
+            client
                 .list("bucket", &next_page_options)
                 .await
                 .unwrap()
@@ -573,7 +575,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..list_all_options.clone()
         };
         assert_eq!(
-            shm_client
+            client
                 .list("bucket", &start_after_options)
                 .await
                 .unwrap()
@@ -586,7 +588,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
             ..list_all_options.clone()
         };
         assert_eq!(
-            shm_client
+            client
                 .list("bucket", &invalid_token_options)
                 .await
                 .unwrap_err()
@@ -603,7 +605,7 @@ async fn long_listings_and_part_lists_span_several_messages() {
     let large_part = pseudo_random_bytes(5, 5 << 20);
     let small_part = pseudo_random_bytes(6, 1000);
     let mut parts = Vec::new();
-    for (part_index, (shm_client, mode)) in [
+    for (part_index, (client, mode)) in [
         (shm_client, PutMode::Push),
         (tcp_client, PutMode::Pull),
         (shm_client, PutMode::Auto),
@@ -620,20 +622,20 @@ async fn long_listings_and_part_lists_span_several_messages() {
             mode,
             ..PutOptions::default()
         };
-        let part_index = part_index as u32 + 1;
-        let put_result = shm_client
+        let part_number = part_index as u32 + 1;
+        let put_result = client
             .upload_part(
                 "bucket",
                 "big",
                 &upload_id,
-                part_index,
-                &buffer_with(shm_client, bytes).await,
+                part_number,
+                &buffer_from_bytes(client, bytes).await,
                 &options,
             )
             .await
             .unwrap();
         parts.push(NamedPart {
-            number: part_index,
+            number: part_number,
             etag: put_result.etag,
             checksum: put_result.checksums.first().cloned(),
         });
@@ -748,7 +750,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         precondition: Precondition::Absent,
         ..PutOptions::default()
     };
-    let body = buffer_with(&http_client, &bytes).await;
+    let body = buffer_from_bytes(&http_client, &bytes).await;
     let put_result = http_client
         .put_object("bucket", "http", &body, &options)
         .await
@@ -777,7 +779,7 @@ async fn calls_fall_back_to_http_without_rdma() {
             .unwrap()
             == bytes[299_990..]
     );
-    let rdma_client = fixture.client(Provider::Tcp).await;
+    let rdma_client = fixture.connect_client(Provider::Tcp).await;
     let rdma_head = rdma_client
         .head_object("bucket", "http", &GetOptions::default())
         .await
@@ -816,16 +818,16 @@ async fn calls_fall_back_to_http_without_rdma() {
         "a b+c?d#e&f=g",
     ] {
         let (body, options) = (
-            buffer_with(&http_client, key.as_bytes()).await,
+            buffer_from_bytes(&http_client, key.as_bytes()).await,
             PutOptions::default(),
         );
         http_client
             .put_object("bucket", key, &body, &options)
             .await
             .unwrap();
-        for reader in [&http_client, &rdma_client] {
+        for client in [&http_client, &rdma_client] {
             assert_eq!(
-                read_with_client(reader, key, 100, Range::All)
+                read_with_client(client, key, 100, Range::All)
                     .await
                     .unwrap(),
                 key.as_bytes(),
@@ -923,7 +925,7 @@ async fn assert_same_rejections(http_client: &Client, rdma_client: &Client) {
             let head_result = client.head_object("bucket", "http", &options).await;
             assert_eq!(error_code(head_result.unwrap_err()), "InvalidArgument");
         }
-        let body = buffer_with(client, b"x").await;
+        let body = buffer_from_bytes(client, b"x").await;
         for (bucket, key, header, expected_code) in [
             ("..", "k", ("x-amz-meta-a", "v"), "InvalidBucketName"),
             (
@@ -1002,7 +1004,7 @@ async fn corruption_in_transit_over_http_is_detected() {
         start_corrupting_proxy(fixture.http_address).await
     ));
     let http_client = Client::connect(config).await.unwrap();
-    let body = buffer_with(&http_client, &[0xee; 1000]).await;
+    let body = buffer_from_bytes(&http_client, &[0xee; 1000]).await;
     let put_result = http_client
         .put_object("bucket", "k", &body, &PutOptions::default())
         .await;
@@ -1010,7 +1012,7 @@ async fn corruption_in_transit_over_http_is_detected() {
         put_result.unwrap_err().code(),
         Some("XAmzContentSHA256Mismatch")
     );
-    let rdma_client = fixture.client(Provider::Tcp).await;
+    let rdma_client = fixture.connect_client(Provider::Tcp).await;
     let head_result = rdma_client
         .head_object("bucket", "k", &GetOptions::default())
         .await;
@@ -1019,7 +1021,7 @@ async fn corruption_in_transit_over_http_is_detected() {
         .put_object(
             "bucket",
             "k",
-            &buffer_with(&rdma_client, &[0xee; 1000]).await,
+            &buffer_from_bytes(&rdma_client, &[0xee; 1000]).await,
             &PutOptions::default(),
         )
         .await
@@ -1053,12 +1055,12 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         .unwrap()
         .unwrap();
     let mut raw_client =
-        rdma_front::RawClient::log_in(&fixture.rdma_server.tcp, ("alice", "alice-secret"))
+        rdma_front::RawClient::log_in(&fixture.rdma_server.tcp_endpoint, ("alice", "alice-secret"))
             .await
             .unwrap();
     let client = fixture
         .rdma_server
-        .client(Provider::Shm, ("alice", "alice-secret"))
+        .connect_client(Provider::Shm, ("alice", "alice-secret"))
         .await;
     metadata_client
         .cluster_command(ClusterCommand::PutUser {
@@ -1095,8 +1097,8 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         Some("AccessDenied"),
         "the new connection should be denied access to another user's bucket"
     );
-    let root_client = fixture.client(Provider::Tcp).await;
-    let body = buffer_with(&root_client, b"hello").await;
+    let root_client = fixture.connect_client(Provider::Tcp).await;
+    let body = buffer_from_bytes(&root_client, b"hello").await;
     root_client
         .put_object("bucket", "k", &body, &PutOptions::default())
         .await
@@ -1123,7 +1125,7 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn objects_round_trip_in_push_and_pull_modes() {
         let fixture = ClusterFixture::start_with_nodes(3).await;
-        let client = fixture.client(Provider::Verbs).await;
+        let client = fixture.connect_client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");
         for size in [1, 4 << 10, 1 << 20, 32 << 20] {
             let bytes = pseudo_random_bytes(size as u64 + 1, size);
@@ -1138,7 +1140,7 @@ mod verbs {
                     .put_object(
                         "bucket",
                         &key,
-                        &buffer_with(&client, &bytes).await,
+                        &buffer_from_bytes(&client, &bytes).await,
                         &options,
                     )
                     .await;

@@ -1,7 +1,7 @@
 //! Tests SSE-C over RDMA. An object written over RDMA can be read over HTTP and vice versa, and
 //! customer keys are never sent over an unencrypted connection.
 
-use crate::native_cluster::buffer_with;
+use crate::native_cluster::buffer_from_bytes;
 use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, put_bytes};
 use crate::support::client::TestRequest;
 use crate::support::front::spawn_http_server;
@@ -104,17 +104,19 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         .await;
     assert!(put_response.status.is_success(), "{}", put_response.text());
     for provider in PROVIDERS {
-        let client =
-            connect_with_customer_key(rdma_server.config(provider, ROOT_CREDENTIALS), CUSTOMER_KEY)
-                .await
-                .unwrap();
+        let client = connect_with_customer_key(
+            rdma_server.client_config(provider, ROOT_CREDENTIALS),
+            CUSTOMER_KEY,
+        )
+        .await
+        .unwrap();
         let wrong_key_client = connect_with_customer_key(
-            rdma_server.config(provider, ROOT_CREDENTIALS),
+            rdma_server.client_config(provider, ROOT_CREDENTIALS),
             CustomerKey([1; 32]),
         )
         .await
         .unwrap();
-        let keyless_client = rdma_server.client(provider, ROOT_CREDENTIALS).await;
+        let keyless_client = rdma_server.connect_client(provider, ROOT_CREDENTIALS).await;
         assert_eq!(
             read_with_client(&client, ("bucket", "theirs"), Range::All)
                 .await
@@ -125,7 +127,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         // The sizes cover each way of storing an object: sent inline with the request, packed into
         // a stripe with other objects, and written to a stripe of its own.
         for length in [0, 1000, 70_000, 1 << 20] {
-            let body = buffer_with(&client, &bytes[..length]).await;
+            let body = buffer_from_bytes(&client, &bytes[..length]).await;
             client
                 .put_object("bucket", &length.to_string(), &body, &put_options)
                 .await
@@ -139,7 +141,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         let mut parts = Vec::new();
         for (number, part_bytes) in (1..).zip(bytes.chunks(5 << 20)) {
             for client_without_valid_key in [&wrong_key_client, &keyless_client] {
-                let body = buffer_with(client_without_valid_key, b"x").await;
+                let body = buffer_from_bytes(client_without_valid_key, b"x").await;
                 let result = client_without_valid_key
                     .upload_part(
                         "bucket",
@@ -152,7 +154,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
                     .await;
                 assert_eq!(error_code_or_message(result), "InvalidRequest");
             }
-            let body = buffer_with(&client, part_bytes).await;
+            let body = buffer_from_bytes(&client, part_bytes).await;
             let put_result = client
                 .upload_part(
                     "bucket",
@@ -181,25 +183,25 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             .unwrap();
 
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
-            let (multipart_object_key, get_options) = (&*length.to_string(), GetOptions::default());
+            let (object_key, get_options) = (&*length.to_string(), GetOptions::default());
             assert!(
-                read_with_client(&client, ("bucket", multipart_object_key), Range::All)
+                read_with_client(&client, ("bucket", object_key), Range::All)
                     .await
                     .unwrap()
                     == bytes[..length],
-                "{multipart_object_key}"
+                "{object_key}"
             );
             assert!(
-                sse_c_http_request("GET", multipart_object_key)
+                sse_c_http_request("GET", object_key)
                     .send(http_address)
                     .await
                     .body
                     .unwrap()
                     == bytes[..length],
-                "{multipart_object_key}"
+                "{object_key}"
             );
             let head_output = client
-                .head_object("bucket", multipart_object_key, &get_options)
+                .head_object("bucket", object_key, &get_options)
                 .await
                 .unwrap();
             assert_eq!(
@@ -217,22 +219,22 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
                     error_code_or_message(
                         read_with_client(
                             client_without_valid_key,
-                            ("bucket", multipart_object_key),
+                            ("bucket", object_key),
                             Range::All
                         )
                         .await
                     ),
                     expected_code,
-                    "{multipart_object_key}"
+                    "{object_key}"
                 );
                 assert_eq!(
                     error_code_or_message(
                         client_without_valid_key
-                            .head_object("bucket", multipart_object_key, &get_options)
+                            .head_object("bucket", object_key, &get_options)
                             .await
                     ),
                     expected_code,
-                    "{multipart_object_key}"
+                    "{object_key}"
                 );
             }
         }
@@ -252,7 +254,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
             .put_object(
                 "bucket",
                 "plain",
-                &buffer_with(&keyless_client, b"x").await,
+                &buffer_from_bytes(&keyless_client, b"x").await,
                 &put_options,
             )
             .await
@@ -267,7 +269,7 @@ async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
         ] {
             let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
             let (body, options) = (
-                buffer_with(&client, b"x").await,
+                buffer_from_bytes(&client, b"x").await,
                 PutOptions {
                     headers,
                     ..PutOptions::default()
@@ -298,8 +300,8 @@ async fn customer_key_requires_encrypted_connection() {
     })
     .await;
     for provider in PROVIDERS {
-        let default_config = || rdma_server.config(provider, ALICE);
-        for (default_config, expected_message) in [
+        let default_config = || rdma_server.client_config(provider, ALICE);
+        for (client_config, expected_message) in [
             (default_config(), "supports only plain text"),
             (
                 ClientConfig {
@@ -316,9 +318,8 @@ async fn customer_key_requires_encrypted_connection() {
                 "is unencrypted",
             ),
         ] {
-            let error_message = error_code_or_message(
-                connect_with_customer_key(default_config, CUSTOMER_KEY).await,
-            );
+            let error_message =
+                error_code_or_message(connect_with_customer_key(client_config, CUSTOMER_KEY).await);
             assert!(error_message.contains(expected_message), "{error_message}");
         }
         let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
@@ -334,7 +335,7 @@ async fn customer_key_requires_encrypted_connection() {
         };
         raw_client
             .send(&ToGateway::RequestWithKey {
-                id: 1,
+                request_id: 1,
                 request,
                 key: CUSTOMER_KEY,
             })
@@ -379,7 +380,7 @@ async fn set_deny_policy(model: &Model, condition: Value) {
 async fn policies_can_require_encrypted_connection_and_customer_key() {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let default_config = || rdma_server.config(Provider::Tcp, ALICE);
+    let default_config = || rdma_server.client_config(Provider::Tcp, ALICE);
     let clients = [
         Client::connect(default_config()).await.unwrap(),
         Client::connect(ClientConfig {
@@ -403,25 +404,21 @@ async fn policies_can_require_encrypted_connection_and_customer_key() {
         ),
     ] {
         set_deny_policy(&model, condition.clone()).await;
-        for (client, expected_code_per_client) in clients.iter().zip(expected_code_per_client) {
+        for (client, expected_code) in clients.iter().zip(expected_code_per_client) {
             assert_eq!(
                 error_code_or_message(put_bytes(client, "k", b"hello").await),
-                expected_code_per_client,
+                expected_code,
                 "{condition}"
             );
             assert_eq!(
                 error_code_or_message(read_with_client(client, ("photos", "k"), Range::All).await),
-                expected_code_per_client,
+                expected_code,
                 "{condition}"
             );
             let result = client
                 .create_upload("photos", "k", &Headers::default(), None)
                 .await;
-            assert_eq!(
-                error_code_or_message(result),
-                expected_code_per_client,
-                "{condition}"
-            );
+            assert_eq!(error_code_or_message(result), expected_code, "{condition}");
         }
     }
     drop(clients);

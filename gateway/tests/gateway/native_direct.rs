@@ -6,7 +6,7 @@
 //! such delays. The tests therefore default to a very long hedge delay, and retry any read whose
 //! byte counts they check exactly.
 
-use crate::native_cluster::buffer_with;
+use crate::native_cluster::buffer_from_bytes;
 use crate::support::harness::{Cluster, pseudo_random_bytes, put};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually, retry_until, scaled_for_vm};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +36,7 @@ const UNWRITTEN_BYTE: u8 = 0xa5;
 struct DirectReadFixture {
     cluster: Cluster,
     gateway: Gateway,
-    server: RdmaTestServer,
+    rdma_server: RdmaTestServer,
     object_data: Vec<u8>,
 }
 
@@ -61,10 +61,13 @@ impl DirectReadFixture {
     async fn start(node_count: u32, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
         rdma_front::scale_timeouts();
         let cluster = Cluster::start_configured(node_count, configure_client_listeners).await;
-        Self::with_cluster(cluster, configure).await
+        Self::start_on_cluster(cluster, configure).await
     }
 
-    async fn with_cluster(cluster: Cluster, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
+    async fn start_on_cluster(
+        cluster: Cluster,
+        configure: impl FnOnce(&mut GatewayConfig),
+    ) -> Self {
         let mut config = cluster.gateway_config();
         config.min_hedge_delay = Duration::from_secs(20);
         configure(&mut config);
@@ -74,7 +77,7 @@ impl DirectReadFixture {
         let fixture = Self {
             cluster,
             gateway,
-            server: rdma_server,
+            rdma_server,
             object_data,
         };
         fixture
@@ -84,12 +87,14 @@ impl DirectReadFixture {
     }
 
     async fn connect_client(&self, provider: Provider) -> Client {
-        self.server.client(provider, ("root", "secret")).await
+        self.rdma_server
+            .connect_client(provider, ("root", "secret"))
+            .await
     }
 
     async fn put_test_object(&self, key: &str, options: &PutOptions) {
         let client = self.connect_client(Provider::Shm).await;
-        let body = buffer_with(&client, &self.object_data).await;
+        let body = buffer_from_bytes(&client, &self.object_data).await;
         client
             .put_object("bucket", key, &body, options)
             .await
@@ -142,7 +147,7 @@ impl DirectReadFixture {
     /// the gateway has fetched from nodes.
     fn direct_and_gateway_bytes(&self) -> (usize, usize) {
         let counters = self.gateway.counters();
-        let fetched_bytes_counter = &counters.traffic.get(Provider::Shm).fetched_bytes;
+        let fetched_bytes_counter = &counters.node_traffic.get(Provider::Shm).fetched_bytes;
         (
             load_counter(&counters.direct_bytes),
             load_counter(fetched_bytes_counter),
@@ -292,7 +297,9 @@ async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
             .1
     );
 
-    let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
+    let mut config = fixture
+        .rdma_server
+        .client_config(Provider::Tcp, ("root", "secret"));
     config.encryption = WireEncryption::Always;
     let encrypting_client = Client::connect(config).await.unwrap();
     assert!(
@@ -307,10 +314,12 @@ async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
 async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cached() {
     let fixture = DirectReadFixture::start(3, |config| config.cache_bytes = 256 * MIB).await;
     let client = fixture.connect_client(Provider::Shm).await;
-    let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
+    let mut config = fixture
+        .rdma_server
+        .client_config(Provider::Tcp, ("root", "secret"));
     config.encryption = WireEncryption::Always;
     let cache_warming_client = Client::connect(config).await.unwrap();
-    for (cached_bytes, is_direct) in [(MIB, true), (OBJECT_BYTES, false)] {
+    for (cached_bytes, expects_direct_read) in [(MIB, true), (OBJECT_BYTES, false)] {
         // The cache admits a range on its second read.
         for _ in 0..2 {
             fixture
@@ -320,7 +329,7 @@ async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cach
         assert!(!fixture.read_and_verify(&client, "object", 0, MIB).await.1);
         assert_eq!(
             fixture.starts_direct_read(&client, "object").await,
-            is_direct
+            expects_direct_read
         );
     }
 }
@@ -356,8 +365,8 @@ async fn gateway_sends_chunks_that_damaged_or_dead_nodes_cannot_deliver() {
     let disk = &fixture.cluster.disks[&node_id];
     for file_name in disk.file_names().iter().filter(|name| name.contains("seg")) {
         disk.corrupt_file(file_name, |bytes| {
-            let bytes = bytes.iter_mut().skip(50_000).step_by(100_000);
-            bytes.for_each(|byte| *byte ^= 0x40);
+            let bytes_to_corrupt = bytes.iter_mut().skip(50_000).step_by(100_000);
+            bytes_to_corrupt.for_each(|byte| *byte ^= 0x40);
         });
     }
     assert!(fixture.whole_read_is_direct(&client, "object").await);
@@ -439,7 +448,7 @@ async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
         }
     };
     let cluster = Cluster::start_configured(14, configure_node).await;
-    let fixture = DirectReadFixture::with_cluster(cluster, |_| {}).await;
+    let fixture = DirectReadFixture::start_on_cluster(cluster, |_| {}).await;
     let client = fixture.connect_client(Provider::Shm).await;
     assert!(!fixture.starts_direct_read(&client, "object").await);
 }
@@ -451,7 +460,7 @@ async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
     let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let domain =
         Domain::open(DomainConfig::new(Provider::Shm, "test", handshake_key, MIB)).unwrap();
-    let connect = |ticket: DirectReadTicket| {
+    let connect_with_ticket = |ticket: DirectReadTicket| {
         let options = ConnectOptions {
             private_data: ticket.to_bytes(),
             ..ConnectOptions::default()
@@ -464,10 +473,13 @@ async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
         forged_ticket,
         DirectReadTicket::issue(cluster_key.expose_secret(), 1, 1),
     ] {
-        assert!(matches!(connect(ticket).await, Err(ConnectError::Rejected)));
+        assert!(matches!(
+            connect_with_ticket(ticket).await,
+            Err(ConnectError::Rejected)
+        ));
     }
     let ticket = DirectReadTicket::issue(cluster_key.expose_secret(), 1, u64::MAX);
-    let connection = connect(ticket).await.unwrap();
+    let connection = connect_with_ticket(ticket).await.unwrap();
     drop(connection.post_send("a request".into()).await.unwrap());
     eventually("the node disconnects", || !connection.is_connected()).await;
 }

@@ -26,7 +26,7 @@ fn single_attempt_config(endpoint: Endpoint, encryption: WireEncryption) -> Clie
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_and_object_names_are_encrypted_on_the_wire() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
+    let Endpoint::Tcp(gateway_address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
     let data: Vec<u8> = (0..100_000_u32)
@@ -34,7 +34,7 @@ async fn data_and_object_names_are_encrypted_on_the_wire() {
         .collect();
     let object_key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_plaintext_on_wire) in [(Always, false), (Never, true)] {
-        let recording_proxy = RecordingProxy::start(address).await;
+        let recording_proxy = RecordingProxy::start(gateway_address).await;
         let client = Client::connect(single_attempt_config(
             Endpoint::Tcp(recording_proxy.address),
             encryption,
@@ -75,11 +75,11 @@ async fn data_and_object_names_are_encrypted_on_the_wire() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_forces_encryption_on_loopback() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
+    let Endpoint::Tcp(gateway_address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
     let (recording_proxy, customer_key_bytes) = (
-        RecordingProxy::start(address).await,
+        RecordingProxy::start(gateway_address).await,
         *blake3::hash(b"a key").as_bytes(),
     );
     let customer_key = Some(CustomerKey(customer_key_bytes));
@@ -185,7 +185,7 @@ async fn either_side_can_require_encryption() {
         "{error}"
     );
     put_bytes(
-        &rdma_server.client(Provider::Shm, ALICE).await,
+        &rdma_server.connect_client(Provider::Shm, ALICE).await,
         "k",
         b"said in private",
     )

@@ -10,8 +10,8 @@
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
-    self, RawClient, RdmaTestServer, connect_unauthenticated, current_utc_date,
-    derive_login_secrets, eventually, login_request, send_login,
+    self, RawClient, RdmaTestServer, build_login_request, connect_unauthenticated,
+    current_utc_date, derive_login_secrets, eventually, send_login,
 };
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -20,9 +20,9 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
-    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUEST_SLOT_BYTES,
-    REQUESTS_MAX, Range, Read, Request, Response, ToClient, ToGateway, TransferMode, crc64_digest,
-    slot_body_offset,
+    Content, HEADER_BYTES, LoginResponse, OUTSTANDING_REQUESTS_MAX, Operation, Precondition,
+    REQUEST_SLOT_BYTES, Range, Read, Request, Response, ToClient, ToGateway, TransferMode,
+    crc64_digest, slot_body_offset,
 };
 use tenfour_types::{BucketName, Headers, Wire as _};
 use tokio::io::AsyncReadExt as _;
@@ -54,7 +54,7 @@ pub async fn model_with_bucket() -> Model {
     model
 }
 
-fn request(key: &str, operation: Operation) -> Request {
+fn photos_request(key: &str, operation: Operation) -> Request {
     Request {
         bucket: "photos".into(),
         key: key.into(),
@@ -63,8 +63,8 @@ fn request(key: &str, operation: Operation) -> Request {
     }
 }
 
-fn put_operation(digested_bytes: &[u8], declared_size: u64, mode: TransferMode) -> Operation {
-    let digest = *blake3::hash(digested_bytes).as_bytes();
+fn put_operation(bytes_to_hash: &[u8], declared_size: u64, mode: TransferMode) -> Operation {
+    let digest = *blake3::hash(bytes_to_hash).as_bytes();
     let content = Content {
         size: declared_size,
         digest,
@@ -93,7 +93,7 @@ fn build_slot_contents(
     body: &[u8],
 ) -> Vec<u8> {
     let message = ToGateway::Request {
-        id: request_id,
+        request_id,
         request,
     };
     let mut slot_bytes = raw_client.build_frame(&message);
@@ -149,7 +149,8 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
                 ALICE,
                 date,
             );
-            let response = send_login(&connection, &login_request(&secrets, ALICE.0, date)).await;
+            let response =
+                send_login(&connection, &build_login_request(&secrets, ALICE.0, date)).await;
             assert!(
                 matches!(response, Some(LoginResponse::Rejected(_))),
                 "a login dated {date} should be rejected"
@@ -159,7 +160,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         let date = current_utc_date();
         let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
-        let recorded_login = login_request(
+        let recorded_login = build_login_request(
             &derive_login_secrets(
                 &first_connection,
                 (&client_greeting, &server_greeting),
@@ -181,7 +182,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
         ));
     }
     assert!(matches!(
-        Client::connect(rdma_server.config(Provider::Tcp, ("ALICE", "wrong"))).await,
+        Client::connect(rdma_server.client_config(Provider::Tcp, ("ALICE", "wrong"))).await,
         Err(Error::Refused(error)) if error.code == "AccessDenied"
     ));
     rdma_server.wait_until_idle().await;
@@ -199,9 +200,9 @@ async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
         let case_index = iteration % 2;
         let credentials = [("ALICE", "wrong"), ("NOBODY", "wrong")][case_index];
         let (connection, client_greeting, server_greeting) =
-            connect_unauthenticated(&domain, &rdma_server.tcp).await;
+            connect_unauthenticated(&domain, &rdma_server.tcp_endpoint).await;
         let date = current_utc_date();
-        let login_message = login_request(
+        let login_message = build_login_request(
             &derive_login_secrets(
                 &connection,
                 (&client_greeting, &server_greeting),
@@ -249,8 +250,8 @@ async fn silent_or_malformed_client_is_disconnected() {
         let (connection, ..) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         let message = ToGateway::Request {
-            id: 1,
-            request: request("k", head_operation()),
+            request_id: 1,
+            request: photos_request("k", head_operation()),
         }
         .to_bytes();
         let _ = connection.send(message.into()).await;
@@ -264,9 +265,11 @@ async fn silent_or_malformed_client_is_disconnected() {
     let domain = rdma_front::open_client_domain(Provider::Tcp);
     let mut silent_connections = Vec::new();
     for _ in 0..8 {
-        silent_connections.push(connect_unauthenticated(&domain, &rdma_server.tcp).await);
+        silent_connections.push(connect_unauthenticated(&domain, &rdma_server.tcp_endpoint).await);
     }
-    let raw_client = RawClient::log_in(&rdma_server.tcp, ALICE).await.unwrap();
+    let raw_client = RawClient::log_in(&rdma_server.tcp_endpoint, ALICE)
+        .await
+        .unwrap();
     for (connection, ..) in &silent_connections {
         timeout(Duration::from_secs(60), connection.closed())
             .await
@@ -277,7 +280,11 @@ async fn silent_or_malformed_client_is_disconnected() {
         rdma_server.status.connection_count() == 0
     })
     .await;
-    assert!(RawClient::log_in(&rdma_server.tcp, ALICE).await.is_ok());
+    assert!(
+        RawClient::log_in(&rdma_server.tcp_endpoint, ALICE)
+            .await
+            .is_ok()
+    );
     rdma_server.stop().await;
 }
 
@@ -290,8 +297,8 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
         for byte_index in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
             let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
             let mut frame = raw_client.build_frame(&ToGateway::Request {
-                id: 1,
-                request: request("k", head_operation()),
+                request_id: 1,
+                request: photos_request("k", head_operation()),
             });
             frame[byte_index] ^= 1;
             raw_client.assert_frame_causes_disconnect(frame).await;
@@ -299,8 +306,8 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
         // A frame that is sent twice.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = raw_client.build_frame(&ToGateway::Request {
-            id: 1,
-            request: request("k", head_operation()),
+            request_id: 1,
+            request: photos_request("k", head_operation()),
         });
         raw_client
             .connection
@@ -309,18 +316,18 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
             .unwrap();
         assert!(matches!(
             raw_client.receive().await,
-            Some(ToClient::Reply { id: 1, .. })
+            Some(ToClient::Reply { request_id: 1, .. })
         ));
         raw_client.assert_frame_causes_disconnect(frame).await;
         // A frame that skips a sequence number.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let _skipped_frame = raw_client.build_frame(&ToGateway::Request {
-            id: 1,
-            request: request("k", head_operation()),
+            request_id: 1,
+            request: photos_request("k", head_operation()),
         });
         let second_frame = raw_client.build_frame(&ToGateway::Request {
-            id: 2,
-            request: request("k", head_operation()),
+            request_id: 2,
+            request: photos_request("k", head_operation()),
         });
         raw_client
             .assert_frame_causes_disconnect(second_frame)
@@ -329,29 +336,29 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut reflecting_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         reflecting_client
-            .send_request(1, request("k", head_operation()))
+            .send_request(1, photos_request("k", head_operation()))
             .await;
-        let tenfour_rdma::Received::Message(reply) =
+        let tenfour_rdma::Received::Message(reply_frame) =
             reflecting_client.connection.recv().await.unwrap()
         else {
             panic!()
         };
         reflecting_client
-            .assert_frame_causes_disconnect(reply)
+            .assert_frame_causes_disconnect(reply_frame)
             .await;
         // A frame from another session of the same user.
         let mut other_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = other_client.build_frame(&ToGateway::Request {
-            id: 1,
-            request: request("k", head_operation()),
+            request_id: 1,
+            request: photos_request("k", head_operation()),
         });
         raw_client.assert_frame_causes_disconnect(frame).await;
         // Two cases: a frame with a trailing byte, then a correctly signed frame whose message
         // cannot be decoded.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut frame = raw_client.build_frame(&ToGateway::Request {
-            id: 1,
-            request: request("k", head_operation()),
+            request_id: 1,
+            request: photos_request("k", head_operation()),
         });
         frame.push(0);
         raw_client.assert_frame_causes_disconnect(frame).await;
@@ -385,7 +392,7 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                     content.digest = crc64_digest(tenfour_erasure::crc64(checksummed_data));
                 }
                 let slot_contents =
-                    build_slot_contents(&mut raw_client, 1, request("key", operation), data);
+                    build_slot_contents(&mut raw_client, 1, photos_request("key", operation), data);
                 let (slot, source_buffer) = (
                     raw_client.welcome.slots[0],
                     raw_client.copy_to_registered_buffer(&slot_contents).await,
@@ -400,7 +407,7 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                 };
                 assert_eq!(result.is_ok(), expects_success, "{provider}: {result:?}");
             }
-            let client = rdma_server.client(provider, ALICE).await;
+            let client = rdma_server.connect_client(provider, ALICE).await;
             put_bytes(&client, "key", data).await.unwrap();
             for range in [Range::All, Range::Last(4)] {
                 let options = GetOptions {
@@ -427,10 +434,10 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // Exceed the limit on concurrent requests. These push-mode PUTs stay pending, because the
         // client never writes their data.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
-        for request_id in 0..=REQUESTS_MAX as u32 {
+        for request_id in 0..=OUTSTANDING_REQUESTS_MAX as u32 {
             let frame = raw_client.build_frame(&ToGateway::Request {
-                id: request_id,
-                request: request("k", put_operation(b"x", 1, TransferMode::Push)),
+                request_id,
+                request: photos_request("k", put_operation(b"x", 1, TransferMode::Push)),
             });
             if raw_client.connection.send(frame.into()).await.is_err() {
                 break;
@@ -441,8 +448,8 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for _ in 0..2 {
             let frame = raw_client.build_frame(&ToGateway::Request {
-                id: 7,
-                request: request("k", put_operation(b"x", 1, TransferMode::Push)),
+                request_id: 7,
+                request: photos_request("k", put_operation(b"x", 1, TransferMode::Push)),
             });
             let _ = raw_client.connection.send(frame.into()).await;
         }
@@ -454,7 +461,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         let slot_contents = build_slot_contents(
             &mut raw_client,
             1,
-            request("slot", put_operation(b"hello", 5, TransferMode::Inline)),
+            photos_request("slot", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hello",
         );
         let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
@@ -500,7 +507,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         let slot_contents = build_slot_contents(
             &mut raw_client,
             1,
-            request("cut", put_operation(b"hello", 5, TransferMode::Inline)),
+            photos_request("cut", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hell",
         );
         let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
@@ -525,7 +532,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         let slot_contents = build_slot_contents(
             &mut raw_client,
             2,
-            request("forged", put_operation(b"hello", 5, TransferMode::Inline)),
+            photos_request("forged", put_operation(b"hello", 5, TransferMode::Inline)),
             b"hallo",
         );
         let source_buffer = raw_client.copy_to_registered_buffer(&slot_contents).await;
@@ -543,13 +550,13 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         raw_client
             .send_request(
                 3,
-                request("slow", put_operation(b"x", 1, TransferMode::Push)),
+                photos_request("slow", put_operation(b"x", 1, TransferMode::Push)),
             )
             .await;
         assert!(matches!(
             raw_client.receive().await,
             Some(ToClient::WriteHere {
-                id: 3,
+                request_id: 3,
                 chunk_number: 0,
                 ..
             })
@@ -557,7 +564,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         let started_at = Instant::now();
         let reply = raw_client.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { id: 3, result: Err(error), .. }) if error.code == "RequestTimeout"),
+            matches!(&reply, Some(ToClient::Reply { request_id: 3, result: Err(error), .. }) if error.code == "RequestTimeout"),
             "{reply:?}"
         );
         assert!(started_at.elapsed() < Duration::from_secs(5));
@@ -567,18 +574,18 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
                 4,
                 Request {
                     bucket: "BAD".into(),
-                    ..request("k", head_operation())
+                    ..photos_request("k", head_operation())
                 },
             )
             .await;
         assert!(
-            matches!(raw_client.receive().await, Some(ToClient::Reply { id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
+            matches!(raw_client.receive().await, Some(ToClient::Reply { request_id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
         );
         raw_client
-            .send_request(5, request("slow", head_operation()))
+            .send_request(5, photos_request("slow", head_operation()))
             .await;
         assert!(
-            matches!(raw_client.receive().await, Some(ToClient::Reply { id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
+            matches!(raw_client.receive().await, Some(ToClient::Reply { request_id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
         );
     }
     assert_eq!(
@@ -593,9 +600,9 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
 async fn assert_users_are_isolated(providers: &[Provider]) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
-        let alice_client = rdma_server.client(provider, ALICE).await;
+        let alice_client = rdma_server.connect_client(provider, ALICE).await;
         put_bytes(&alice_client, "mine", &[1; 1000]).await.unwrap();
-        let bob_client = rdma_server.client(provider, BOB).await;
+        let bob_client = rdma_server.connect_client(provider, BOB).await;
         let destination_buffer = bob_client.buffer(1000).await.unwrap();
         let (_, result) = bob_client
             .get_object("photos", "mine", destination_buffer, &GetOptions::default())
@@ -610,10 +617,10 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
         );
         // A request slot's remote key is invalid on any other connection, even one of the same
         // user.
-        let slot_owner = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
+        let slot_owner_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
-        let slot_region = slot_owner.welcome.slots[0].remote;
+        let slot_region = slot_owner_client.welcome.slots[0].remote;
         for credentials in [ALICE, BOB] {
             let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), credentials)
                 .await
@@ -645,7 +652,7 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
                 "a slot must never be readable"
             );
         }
-        assert!(slot_owner.connection.is_connected());
+        assert!(slot_owner_client.connection.is_connected());
     }
     rdma_server.stop().await;
 }
@@ -740,7 +747,9 @@ async fn measure_time_to_disconnect(change: ConfigChange) -> Duration {
                 .unwrap(),
         );
     }
-    let bob_client = RawClient::log_in(&rdma_server.tcp, BOB).await.unwrap();
+    let bob_client = RawClient::log_in(&rdma_server.tcp_endpoint, BOB)
+        .await
+        .unwrap();
     model.update_config(change);
     let started_at = Instant::now();
     for raw_client in &mut alice_clients {
@@ -759,7 +768,11 @@ async fn measure_time_to_disconnect(change: ConfigChange) -> Duration {
         bob_client.connection.is_connected(),
         "other users should stay connected"
     );
-    assert!(RawClient::log_in(&rdma_server.tcp, ALICE).await.is_err());
+    assert!(
+        RawClient::log_in(&rdma_server.tcp_endpoint, ALICE)
+            .await
+            .is_err()
+    );
     rdma_server.stop().await;
     elapsed
 }
@@ -789,7 +802,7 @@ async fn revoked_user_is_disconnected_within_a_second() {
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
-        let previous_client = rdma_server.client(provider, ALICE).await;
+        let previous_client = rdma_server.connect_client(provider, ALICE).await;
         let secret_data = [0xa5; 60_000];
         futures::future::join_all(
             (0..16).map(|_| put_bytes(&previous_client, "secret", &secret_data)),
@@ -816,7 +829,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         raw_client
             .send_request(
                 1,
-                request(
+                photos_request(
                     "pushed",
                     put_operation(
                         &expected_data,
@@ -826,7 +839,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
                 ),
             )
             .await;
-        let hello_buffer = raw_client.copy_to_registered_buffer(b"hello").await;
+        let first_bytes_buffer = raw_client.copy_to_registered_buffer(b"hello").await;
         let reply = loop {
             match raw_client.receive().await {
                 Some(ToClient::WriteHere {
@@ -837,13 +850,17 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
                     if chunk_index == 0 {
                         raw_client
                             .connection
-                            .write(hello_buffer.clone(), remote.subrange(0, 5).unwrap(), None)
+                            .write(
+                                first_bytes_buffer.clone(),
+                                remote.subrange(0, 5).unwrap(),
+                                None,
+                            )
                             .await
                             .unwrap();
                     }
                     raw_client
                         .send(&ToGateway::Written {
-                            id: 1,
+                            request_id: 1,
                             chunk_number: chunk_index,
                         })
                         .await;
@@ -868,7 +885,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         let slot_contents = build_slot_contents(
             &mut raw_client,
             2,
-            request(
+            photos_request(
                 "in-slot",
                 put_operation(&[0; 1000], 1000, TransferMode::Inline),
             ),
@@ -908,11 +925,11 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             "{reply:?}"
         );
         drop(raw_client);
-        let client = rdma_server.client(provider, ALICE).await;
+        let client = rdma_server.connect_client(provider, ALICE).await;
         for (key, expected_data) in [("pushed", &expected_data[..]), ("in-slot", &[0; 1000][..])] {
-            let destination = client.buffer(expected_data.len()).await.unwrap();
+            let destination_buffer = client.buffer(expected_data.len()).await.unwrap();
             let (buffer, result) = client
-                .get_object("photos", key, destination, &GetOptions::default())
+                .get_object("photos", key, destination_buffer, &GetOptions::default())
                 .await;
             assert!(
                 &buffer.unwrap()[..result.unwrap().bytes] == expected_data,
@@ -961,7 +978,7 @@ async fn start_gated_proxy(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let (proxy_endpoint, gate_tx) = start_gated_proxy(&rdma_server.tcp, 256 << 10).await;
+    let (proxy_endpoint, gate_tx) = start_gated_proxy(&rdma_server.tcp_endpoint, 256 << 10).await;
     let mut raw_client = RawClient::log_in(&proxy_endpoint, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
     let source_buffer = raw_client.copy_to_registered_buffer(&bytes).await;
@@ -973,7 +990,7 @@ async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
     raw_client
         .send_request(
             1,
-            request(
+            photos_request(
                 &format!("k{WRITE_TIMES_OUT_SUFFIX}"),
                 put_operation(&bytes, bytes.len() as u64, mode),
             ),
@@ -1008,7 +1025,7 @@ async fn victim() {
     raw_client
         .send_request(
             1,
-            request("half", put_operation(b"?", 40 << 20, TransferMode::Push)),
+            photos_request("half", put_operation(b"?", 40 << 20, TransferMode::Push)),
         )
         .await;
     let Some(ToClient::WriteHere {
@@ -1023,7 +1040,7 @@ async fn victim() {
         .copy_to_registered_buffer(&vec![5; remote.bytes as usize])
         .await;
     let chunk_written_notice = raw_client.build_frame(&ToGateway::Written {
-        id: 1,
+        request_id: 1,
         chunk_number: chunk_index,
     });
     raw_client
@@ -1053,7 +1070,7 @@ async fn kill_client_mid_put(rdma_server: &RdmaTestServer, provider: Provider) {
         .spawn()
         .unwrap();
     let stdout = child.stdout.take().unwrap();
-    let progress_watcher = tokio::task::spawn_blocking(move || {
+    let first_chunk_watcher = tokio::task::spawn_blocking(move || {
         use std::io::BufRead as _;
         std::io::BufReader::new(stdout)
             .lines()
@@ -1063,7 +1080,7 @@ async fn kill_client_mid_put(rdma_server: &RdmaTestServer, provider: Provider) {
     assert!(
         timeout(
             rdma_front::scaled_for_vm(Duration::from_secs(20)),
-            progress_watcher
+            first_chunk_watcher
         )
         .await
         .unwrap()
@@ -1100,11 +1117,11 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
         (0, 0)
     );
     for &provider in providers {
-        for iteration in 0..connection_count {
+        for connection_index in 0..connection_count {
             let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
                 .await
                 .unwrap();
-            match iteration % 5 {
+            match connection_index % 5 {
                 // Close cleanly.
                 0 => raw_client.connection.close().await,
                 // Disconnect in the middle of a PUT.
@@ -1112,14 +1129,17 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                     raw_client
                         .send_request(
                             1,
-                            request("half", put_operation(b"?", 4 << 20, TransferMode::Push)),
+                            photos_request(
+                                "half",
+                                put_operation(b"?", 4 << 20, TransferMode::Push),
+                            ),
                         )
                         .await;
                 }
                 // Disconnect with a request in flight.
                 2 => {
                     raw_client
-                        .send_request(1, request("k", head_operation()))
+                        .send_request(1, photos_request("k", head_operation()))
                         .await;
                 }
                 // Disconnect after a complete PUT.
@@ -1128,7 +1148,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                     let slot_contents = build_slot_contents(
                         &mut raw_client,
                         1,
-                        request("k", put_operation(b"hello", 5, TransferMode::Inline)),
+                        photos_request("k", put_operation(b"hello", 5, TransferMode::Inline)),
                         b"hello",
                     );
                     assert!(slot_contents.len() < REQUEST_SLOT_BYTES);
@@ -1146,7 +1166,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                 // Disconnect without sending a request.
                 _ => {}
             }
-            if iteration % 100 == 99 {
+            if connection_index % 100 == 99 {
                 kill_client_mid_put(&rdma_server, provider).await;
             }
         }
@@ -1156,7 +1176,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
         "the gateway's memory use returned to its baseline after {connection_count} connections on each of {providers:?}"
     );
     // The gateway still serves requests.
-    let client = rdma_server.client(providers[0], ALICE).await;
+    let client = rdma_server.connect_client(providers[0], ALICE).await;
     put_bytes(&client, "after", &[1; 100_000]).await.unwrap();
     let options = PutOptions {
         mode: PutMode::Push,

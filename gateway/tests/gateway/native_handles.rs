@@ -40,7 +40,7 @@ const READ_MODE_CASES: [(Provider, bool, ReadMode); 4] = [
 struct HandleFixture {
     cluster: Cluster,
     gateway: Gateway,
-    server: RdmaTestServer,
+    rdma_server: RdmaTestServer,
     http_address: SocketAddr,
 }
 
@@ -63,7 +63,9 @@ impl HandleFixture {
             enabled: true,
             root: false,
         };
-        cluster.run_command(ClusterCommand::PutUser { user }).await;
+        cluster
+            .run_cluster_command(ClusterCommand::PutUser { user })
+            .await;
         let gateway = cluster.start_gateway_with(gateway_config).await;
         gateway
             .metadata()
@@ -85,18 +87,18 @@ impl HandleFixture {
         Self {
             cluster,
             gateway,
-            server: rdma_server,
+            rdma_server,
             http_address,
         }
     }
 
-    async fn put_pattern(&self, key: &str, seed: u64, size: usize) -> Vec<u8> {
+    async fn put_pseudo_random_object(&self, key: &str, seed: u64, size: usize) -> Vec<u8> {
         let content = pseudo_random_bytes(seed, size);
         put(&self.gateway, key, content.clone()).await.unwrap();
         content
     }
 
-    fn read_handle_counter(&self, select_counter: fn(&HandleCounters) -> &AtomicU64) -> u64 {
+    fn handle_counter_value(&self, select_counter: fn(&HandleCounters) -> &AtomicU64) -> u64 {
         select_counter(&self.gateway.counters().object_handles).load(Relaxed)
     }
 
@@ -105,7 +107,7 @@ impl HandleFixture {
     async fn wait_for_live_bytes(&self, expected_bytes: usize) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let stripes = self.cluster.stripes().await;
+            let stripes = self.cluster.stripe_rows().await;
             let live_bytes: usize = stripes.iter().map(|row| row.live_bytes as usize).sum();
             if live_bytes == expected_bytes || Instant::now() > deadline {
                 return assert_eq!(live_bytes, expected_bytes);
@@ -134,7 +136,7 @@ impl HandleFixture {
     async fn open_in_every_mode(&self, credentials: (&str, &str), key: &str) -> Vec<ObjectHandle> {
         let mut handles = Vec::new();
         for (provider, is_one_sided, mode) in READ_MODE_CASES {
-            let client = self.server.client(provider, credentials).await;
+            let client = self.rdma_server.connect_client(provider, credentials).await;
             let handle = open_handle(&client, key, is_one_sided).await;
             assert_eq!(handle.mode(), mode);
             handles.push(handle);
@@ -183,22 +185,25 @@ async fn handles_keep_their_version_until_they_are_closed() {
     let mut handles_and_contents = Vec::new();
     for size in [0, 1, 5000, 11 * MIB + 1] {
         let key = size.to_string();
-        let content = fixture.put_pattern(&key, 1, size).await;
+        let content = fixture.put_pseudo_random_object(&key, 1, size).await;
         handles_and_contents.push((
             fixture.open_in_every_mode(ROOT_CREDENTIALS, &key).await,
             content,
         ));
-        fixture.put_pattern(&key, 2, size).await;
+        fixture.put_pseudo_random_object(&key, 2, size).await;
     }
     assert_eq!(
-        fixture.read_handle_counter(|counters| &counters.loaded_copies),
+        fixture.handle_counter_value(|counters| &counters.loaded_copies),
         4,
         "the gateway should load each version into memory once, however many handles are open on that version"
     );
-    let client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
+    let client = fixture
+        .rdma_server
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     for (handles, _) in &handles_and_contents {
-        let deletion = client.delete_object("bucket", handles[0].key(), &Precondition::None);
-        deletion.await.unwrap();
+        let delete_future = client.delete_object("bucket", handles[0].key(), &Precondition::None);
+        delete_future.await.unwrap();
     }
     // The newer version of each key has no handles, so its data is released. The older versions
     // stay pinned by their handles.
@@ -225,8 +230,8 @@ async fn handles_keep_their_version_until_they_are_closed() {
     eventually(
         "the gateway releases the handles and its in-memory copies",
         || {
-            fixture.read_handle_counter(|counters| &counters.open_handles) == 0
-                && fixture.read_handle_counter(|counters| &counters.open_loaded_bytes) == 0
+            fixture.handle_counter_value(|counters| &counters.open_handles) == 0
+                && fixture.handle_counter_value(|counters| &counters.open_loaded_bytes) == 0
         },
     )
     .await;
@@ -241,7 +246,7 @@ async fn handles_stay_readable_after_objects_are_repacked() {
     for object_number in 0..40 {
         contents.push(
             fixture
-                .put_pattern(
+                .put_pseudo_random_object(
                     &format!("images/{object_number:03}"),
                     object_number,
                     100 << 10,
@@ -249,8 +254,11 @@ async fn handles_stay_readable_after_objects_are_repacked() {
                 .await,
         );
     }
-    fixture.put_pattern("other", 1, 1).await;
-    let client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
+    fixture.put_pseudo_random_object("other", 1, 1).await;
+    let client = fixture
+        .rdma_server
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     let options = OpenOptions::default();
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
     let initial_lookup_count = lookup_count();
@@ -265,11 +273,12 @@ async fn handles_stay_readable_after_objects_are_repacked() {
     assert_eq!(handles.len(), contents.len());
     let mut repacked_object_count = 0;
     for group_id in fixture.gateway.metadata().index_groups() {
-        repacked_object_count += fixture.gateway.repack(group_id).await.unwrap();
+        repacked_object_count += fixture.gateway.repack_group(group_id).await.unwrap();
     }
     assert!(repacked_object_count > 0);
     let wait_for_release = async {
-        while fixture.cluster.stripes().await.len() > contents.len() - repacked_object_count / 2 {
+        while fixture.cluster.stripe_rows().await.len() > contents.len() - repacked_object_count / 2
+        {
             sleep(Duration::from_millis(50)).await;
         }
     };
@@ -289,12 +298,12 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         Duration::from_mins(10),
     )
     .await;
-    let content = fixture.put_pattern("kept", 1, 5000).await;
-    fixture.put_pattern("revoked", 2, 5000).await;
+    let content = fixture.put_pseudo_random_object("kept", 1, 5000).await;
+    fixture.put_pseudo_random_object("revoked", 2, 5000).await;
     fixture.allow_alice_to_read("*", "").await;
     let client = fixture
-        .server
-        .client(Provider::Tcp, ALICE_CREDENTIALS)
+        .rdma_server
+        .connect_client(Provider::Tcp, ALICE_CREDENTIALS)
         .await;
     let kept_handle = open_handle(&client, "kept", true).await;
     let mut handles = fixture
@@ -308,7 +317,7 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         assert_eq!(read_error_code(handle).await, "AccessDenied");
     }
     assert_eq!(
-        fixture.read_handle_counter(|counters| &counters.revoked_handles),
+        fixture.handle_counter_value(|counters| &counters.revoked_handles),
         5
     );
     assert_eq!(kept_handle.mode(), ReadMode::RdmaRead);
@@ -332,7 +341,10 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     let mut handles: Vec<_> = open_results.into_iter().map(Result::unwrap).collect();
     handles.push(open_handle(&client, "revoked", true).await);
     for (provider, is_one_sided, _) in READ_MODE_CASES {
-        let client = fixture.server.client(provider, ALICE_CREDENTIALS).await;
+        let client = fixture
+            .rdma_server
+            .connect_client(provider, ALICE_CREDENTIALS)
+            .await;
         handles.push(open_handle(&client, "revoked", is_one_sided).await);
     }
     fixture
@@ -355,8 +367,8 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         .put_over_http("/bucket/revoked?tagging", tagging_xml("yes"))
         .await;
     let client = fixture
-        .server
-        .client(Provider::Shm, ALICE_CREDENTIALS)
+        .rdma_server
+        .connect_client(Provider::Shm, ALICE_CREDENTIALS)
         .await;
     let handle = open_handle(&client, "revoked", false).await;
     handle.load().await.unwrap();
@@ -379,11 +391,14 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         one_sided_memory_bytes: 5 * MIB as u64 / 2,
     };
     let fixture = HandleFixture::start(limits).await;
-    let large_content = fixture.put_pattern("large", 1, 2 * MIB).await;
-    let small_content = fixture.put_pattern("small", 2, MIB).await;
-    fixture.put_pattern("empty", 3, 0).await;
+    let large_content = fixture.put_pseudo_random_object("large", 1, 2 * MIB).await;
+    let small_content = fixture.put_pseudo_random_object("small", 2, MIB).await;
+    fixture.put_pseudo_random_object("empty", 3, 0).await;
     fixture.allow_alice_to_read("*", "").await;
-    let root_client = fixture.server.client(Provider::Shm, ROOT_CREDENTIALS).await;
+    let root_client = fixture
+        .rdma_server
+        .connect_client(Provider::Shm, ROOT_CREDENTIALS)
+        .await;
     let (large_handle, small_handle) = (
         open_handle(&root_client, "large", true).await,
         open_handle(&root_client, "small", true).await,
@@ -417,8 +432,8 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     // The gateway's one-sided memory cannot hold copies of both objects. To load the small object
     // for Alice, it evicts the root user's copy of the large one.
     let alice_client = fixture
-        .server
-        .client(Provider::Shm, ALICE_CREDENTIALS)
+        .rdma_server
+        .connect_client(Provider::Shm, ALICE_CREDENTIALS)
         .await;
     let alices_handle = open_handle(&alice_client, "small", true).await;
     assert_eq!(alices_handle.mode(), ReadMode::Mapped);
@@ -428,15 +443,15 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     .await;
     assert_handle_reads_content(&alices_handle, &small_content).await;
     assert_eq!(
-        fixture.read_handle_counter(|counters| &counters.rejected_opens),
+        fixture.handle_counter_value(|counters| &counters.rejected_opens),
         2
     );
     assert_eq!(
-        fixture.read_handle_counter(|counters| &counters.declined_loads),
+        fixture.handle_counter_value(|counters| &counters.declined_loads),
         2
     );
     assert_eq!(
-        fixture.read_handle_counter(|counters| &counters.evicted_copies),
+        fixture.handle_counter_value(|counters| &counters.evicted_copies),
         1
     );
 
@@ -457,12 +472,12 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     let _alices_handle = open_handle(&alice_client, "small", false).await;
 
     root_client.disconnect().await;
-    let handle_count = || fixture.read_handle_counter(|counters| &counters.open_handles);
+    let handle_count = || fixture.handle_counter_value(|counters| &counters.open_handles);
     eventually("root's handles are released", || {
         handle_count() == 1 && large_handle.mode() == ReadMode::Request
     })
     .await;
-    fixture.put_pattern("large", 4, 2 * MIB).await;
+    fixture.put_pseudo_random_object("large", 4, 2 * MIB).await;
     assert_eq!(read_error_code(&large_handle).await, "StaleHandle");
     assert_handle_reads_content(&small_handle, &small_content).await;
 }
@@ -470,13 +485,13 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_without_one_sided_reads_never_return_another_version() {
     let fixture = HandleFixture::start(HandleLimits::default()).await;
-    let content = fixture.put_pattern("key", 1, 5000).await;
+    let content = fixture.put_pseudo_random_object("key", 1, 5000).await;
     let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.fallback_http = Some(format!("http://{}", fixture.http_address));
     let handle = open_handle(&Client::connect(config).await.unwrap(), "key", true).await;
     assert_eq!(handle.mode(), ReadMode::Unpinned);
     assert_handle_reads_content(&handle, &content).await;
-    fixture.put_pattern("key", 2, 5000).await;
+    fixture.put_pseudo_random_object("key", 2, 5000).await;
     assert_eq!(read_error_code(&handle).await, "StaleHandle");
 
     fixture
@@ -486,16 +501,19 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
                 .to_owned(),
         )
         .await;
-    let content = fixture.put_pattern("key", 3, 5000).await;
-    let client = fixture.server.client(Provider::Tcp, ROOT_CREDENTIALS).await;
+    let content = fixture.put_pseudo_random_object("key", 3, 5000).await;
+    let client = fixture
+        .rdma_server
+        .connect_client(Provider::Tcp, ROOT_CREDENTIALS)
+        .await;
     let handle = open_handle(&client, "key", false).await;
     fixture.allow_alice_to_read("*", "").await;
     let alice_client = fixture
-        .server
-        .client(Provider::Tcp, ALICE_CREDENTIALS)
+        .rdma_server
+        .connect_client(Provider::Tcp, ALICE_CREDENTIALS)
         .await;
     let alices_handle = open_handle(&alice_client, "key", false).await;
-    fixture.put_pattern("key", 4, 5000).await;
+    fixture.put_pseudo_random_object("key", 4, 5000).await;
     client.disconnect().await;
     assert_handle_reads_content(&handle, &content).await;
     // A disconnect releases Alice's handle. She cannot reopen it, because its version has been
@@ -503,7 +521,9 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
     alice_client.disconnect().await;
     assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
 
-    let mut config = fixture.server.config(Provider::Shm, ROOT_CREDENTIALS);
+    let mut config = fixture
+        .rdma_server
+        .client_config(Provider::Shm, ROOT_CREDENTIALS);
     config.customer_key = Some(CustomerKey([7; 32]));
     let client = Client::connect(config).await.unwrap();
     let body = client.adopt_bytes(content.clone().into()).freeze();
@@ -517,9 +537,9 @@ async fn handles_without_one_sided_reads_never_return_another_version() {
 
     // The native protocol selects handle operations with a suffix on the bucket name. A delete with
     // such a suffix must be rejected, not treated as a delete of the object.
-    for bucket_with_subresource in ["bucket?handle=1", "bucket?open"] {
+    for bucket_with_suffix in ["bucket?handle=1", "bucket?open"] {
         let result = client
-            .delete_object(bucket_with_subresource, "key", &Precondition::None)
+            .delete_object(bucket_with_suffix, "key", &Precondition::None)
             .await;
         assert_eq!(result.unwrap_err().code(), Some("InvalidRequest"));
     }

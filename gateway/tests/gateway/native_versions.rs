@@ -1,6 +1,6 @@
 //! Tests object versioning with the native client, over RDMA and HTTP, against a real gateway.
 
-use crate::native_cluster::{ClusterFixture, buffer_with};
+use crate::native_cluster::{ClusterFixture, buffer_from_bytes};
 use crate::support::client::TestRequest;
 use tenfour_client::native::{
     Client, ClientConfig, Error, From, GetOptions, Headers, ListOptions, Precondition, PutOptions,
@@ -55,7 +55,9 @@ async fn list_all_version_pages(
                 ..
             } = entry
             else {
-                panic!("ListObjectVersions returned a common prefix, although no delimiter was given")
+                panic!(
+                    "ListObjectVersions returned a common prefix, although no delimiter was given"
+                )
             };
             versions.push((key, version_id, is_latest, is_delete_marker));
         }
@@ -69,23 +71,23 @@ async fn list_all_version_pages(
 async fn assert_versioning_works(client: &Client, prefix: &str) {
     let key = &format!("{prefix}/k");
     let mut version_ids = Vec::new();
-    for text in ["one", "two"] {
+    for body_text in ["one", "two"] {
         let options = PutOptions::default();
         let (_, version_id) = client
             .put_version(
                 BUCKET,
                 key,
-                &buffer_with(client, text.as_bytes()).await,
+                &buffer_from_bytes(client, body_text.as_bytes()).await,
                 &options,
             )
             .await
             .unwrap();
         version_ids.push(version_id.unwrap());
     }
-    for (version_id, text) in version_ids.iter().zip(["one", "two"]) {
+    for (version_id, body_text) in version_ids.iter().zip(["one", "two"]) {
         assert_eq!(
             read_version(client, key, version_id).await.unwrap(),
-            text.as_bytes()
+            body_text.as_bytes()
         );
         let head_output = client
             .head_version(BUCKET, key, version_id, &GetOptions::default())
@@ -104,11 +106,14 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         current_head.object.version_id(),
         Some(version_ids[1].as_str())
     );
-    let deletion = client
+    let delete_output = client
         .delete_version(BUCKET, key, None, &Precondition::None)
         .await
         .unwrap();
-    let delete_marker_id = deletion.version_id.filter(|_| deletion.is_marker).unwrap();
+    let delete_marker_id = delete_output
+        .version_id
+        .filter(|_| delete_output.is_marker)
+        .unwrap();
     assert_eq!(
         error_code(
             client
@@ -140,12 +145,15 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
             "{page_size}"
         );
     }
-    let marker_deletion = client
+    let marker_removal_output = client
         .delete_version(BUCKET, key, Some(&delete_marker_id), &Precondition::None)
         .await
         .unwrap();
     assert_eq!(
-        (marker_deletion.version_id, marker_deletion.is_marker),
+        (
+            marker_removal_output.version_id,
+            marker_removal_output.is_marker
+        ),
         (Some(delete_marker_id), true)
     );
     client
@@ -165,7 +173,7 @@ async fn assert_versioning_works(client: &Client, prefix: &str) {
         .put_object(
             BUCKET,
             key,
-            &buffer_with(client, b"three").await,
+            &buffer_from_bytes(client, b"three").await,
             &PutOptions::default(),
         )
         .await
@@ -198,7 +206,12 @@ async fn assert_attributes_round_trip(client: &Client, key: &str) {
         ..PutOptions::default()
     };
     client
-        .put_object(BUCKET, key, &buffer_with(client, b"tagged").await, &options)
+        .put_object(
+            BUCKET,
+            key,
+            &buffer_from_bytes(client, b"tagged").await,
+            &options,
+        )
         .await
         .unwrap();
     let headers_received = client
@@ -217,12 +230,12 @@ async fn assert_attributes_round_trip(client: &Client, key: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_written_read_listed_and_removed() {
     let fixture = ClusterFixture::start().await;
-    let tcp_client = fixture.client(Provider::Tcp).await;
+    let tcp_client = fixture.connect_client(Provider::Tcp).await;
     let unversioned_put_result = tcp_client
         .put_version(
             BUCKET,
             "old",
-            &buffer_with(&tcp_client, b"old").await,
+            &buffer_from_bytes(&tcp_client, b"old").await,
             &PutOptions::default(),
         )
         .await;
@@ -240,15 +253,12 @@ async fn versions_are_written_read_listed_and_removed() {
     let mut config = ClientConfig::new("root", "secret");
     config.fallback_http = Some(format!("http://{}", fixture.http_address));
     let http_client = Client::connect(config).await.unwrap();
-    let shm_client = fixture.client(Provider::Shm).await;
-    for tcp_client in [&tcp_client, &shm_client, &http_client] {
-        let transport = tcp_client.transport().await.unwrap();
-        assert_versioning_works(tcp_client, &transport).await;
-        assert_attributes_round_trip(tcp_client, &format!("tagged-{transport}")).await;
-        assert_eq!(
-            read_version(tcp_client, "old", "null").await.unwrap(),
-            b"old"
-        );
+    let shm_client = fixture.connect_client(Provider::Shm).await;
+    for client in [&tcp_client, &shm_client, &http_client] {
+        let transport = client.transport().await.unwrap();
+        assert_versioning_works(client, &transport).await;
+        assert_attributes_round_trip(client, &format!("tagged-{transport}")).await;
+        assert_eq!(read_version(client, "old", "null").await.unwrap(), b"old");
     }
     drop((tcp_client, shm_client, http_client));
     fixture.stop().await;

@@ -45,7 +45,9 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
         enabled: true,
         root: false,
     };
-    cluster.run_command(ClusterCommand::PutUser { user }).await;
+    cluster
+        .run_cluster_command(ClusterCommand::PutUser { user })
+        .await;
     let (gateway, other_gateway) = (cluster.start_gateway().await, cluster.start_gateway().await);
     let ((address, server_task), (other_address, other_server_task)) = (
         spawn_http_server(&gateway).await,

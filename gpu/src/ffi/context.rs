@@ -20,7 +20,7 @@ use crate::device::DeviceError;
 #[derive(Debug)]
 pub(crate) struct CudaContext {
     pub(super) device: sys::CUdevice,
-    handle: sys::CUcontext,
+    context_handle: sys::CUcontext,
 }
 
 // SAFETY: driver handles may be used from any thread.
@@ -36,16 +36,19 @@ impl CudaContext {
         result::init().with_call_name("cuInit")?;
         let device = result::device::get(device_ordinal).with_call_name("cuDeviceGet")?;
         // SAFETY: the driver has just returned the device.
-        let handle = unsafe { result::primary_ctx::retain(device) }
+        let context_handle = unsafe { result::primary_ctx::retain(device) }
             .with_call_name("cuDevicePrimaryCtxRetain")?;
-        Ok(Arc::new(Self { device, handle }))
+        Ok(Arc::new(Self {
+            device,
+            context_handle,
+        }))
     }
 
     /// Makes the context current on the calling thread, and does not restore the previous one. Call
     /// this only on threads that this crate created. On other threads, use `enter_scoped`.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained for the lifetime of `self`.
-        unsafe { result::ctx::set_current(self.handle) }.with_call_name("cuCtxSetCurrent")
+        unsafe { result::ctx::set_current(self.context_handle) }.with_call_name("cuCtxSetCurrent")
     }
 
     /// Makes the context current until the guard is dropped. Use this on the application's threads.
@@ -67,7 +70,7 @@ impl CudaContext {
     /// Whether memory that was allocated in `memory_context` can be used in this context. Memory
     /// from a CUDA memory pool has a null context, and is always accepted.
     pub(super) fn matches(&self, memory_context: sys::CUcontext) -> bool {
-        memory_context.is_null() || memory_context == self.handle
+        memory_context.is_null() || memory_context == self.context_handle
     }
 }
 
@@ -160,14 +163,15 @@ fn load_module(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmo
     );
     let device_info = super::probe::device_info(device)?;
     let (major, minor) = device_info.compute_capability;
-    let options = CompileOptions {
+    let compile_options = CompileOptions {
         options: vec![format!("--gpu-architecture=compute_{major}{minor}")],
         ..CompileOptions::default()
     };
-    let compiled_ptx =
-        compile_ptx_with_opts(source.text, options).map_err(|error| DeviceError::Driver {
+    let compiled_ptx = compile_ptx_with_opts(source.text, compile_options).map_err(|error| {
+        DeviceError::Driver {
             call: "nvrtcCompileProgram",
             reason: error.to_string(),
-        })?;
+        }
+    })?;
     load_ptx(&compiled_ptx.to_src())
 }

@@ -9,7 +9,7 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 use super::module::Stream;
 use super::{DriverResultExt, KernelModule, PinnedMemory};
 use crate::device::{
-    Device, DeviceError, InputLocation, LANE_COUNT, Slot, StripeJob, group_by_work,
+    Device, DeviceError, InputLocation, LANE_COUNT, Slot, StripeJob, group_by_operation,
 };
 use crate::host_memory::RegisteredRanges;
 
@@ -104,9 +104,9 @@ impl Device for CudaDevice {
         for job in jobs.iter_mut() {
             copy_sources_to_device(stream, job)?;
         }
-        for (work, stripes) in group_by_work(jobs, |_, slot| slot.device_address) {
+        for (operation, stripes) in group_by_operation(jobs, |_, slot| slot.device_address) {
             // SAFETY: every stripe is in the device memory of a slot that this batch owns.
-            unsafe { stream.launch(&self.module, &work, &stripes)? };
+            unsafe { stream.launch(&self.module, &operation, &stripes)? };
         }
         for job in jobs.iter_mut() {
             let CudaSlot {
@@ -147,22 +147,24 @@ fn copy_sources_to_device(
     let StripeJob {
         work,
         shard_bytes,
-        input_locations: inputs,
+        input_locations,
         slot,
     } = job;
     (slot.shard_bytes, slot.output_count) = (*shard_bytes, work.output_indices().len());
     let mut source_index = 0;
     while source_index < DATA_SHARDS {
         let destination_address = slot.device_address + (source_index * *shard_bytes) as u64;
-        let (source_ptr, shard_count) = match inputs[source_index] {
-            InputLocation::Registered(source) => (source.address as *const u8, 1),
+        let (source_ptr, shard_count) = match input_locations[source_index] {
+            InputLocation::Registered(registered_slice) => {
+                (registered_slice.address as *const u8, 1)
+            }
             InputLocation::Staged => {
-                let staged_inputs = inputs[source_index..]
+                let adjacent_staged_shards = input_locations[source_index..]
                     .iter()
                     .take_while(|input| matches!(input, InputLocation::Staged));
                 (
                     slot.host_memory[source_index * *shard_bytes..].as_ptr(),
-                    staged_inputs.count(),
+                    adjacent_staged_shards.count(),
                 )
             }
         };

@@ -95,12 +95,12 @@ impl fmt::Debug for PinnedMemory {
     }
 }
 
-/// A range of host memory that is registered with the driver, and is unregistered on drop. `_owner`
+/// A range of host memory that is registered with the driver, and is unregistered on drop. `_mapping_owner`
 /// keeps the range mapped until then.
 struct HostRegistration {
     module: Arc<KernelModule>,
     start_address: usize,
-    _owner: Box<dyn Any + Send + Sync>,
+    _mapping_owner: Box<dyn Any + Send + Sync>,
 }
 
 impl Drop for HostRegistration {
@@ -113,17 +113,17 @@ impl Drop for HostRegistration {
 }
 
 /// Pins a range of this process's memory, so that the device can read it without a staging copy.
-/// The range stays pinned for as long as it is in `registrations`. The driver rejects a range that
+/// The range stays pinned for as long as it is in `registered_ranges`. The driver rejects a range that
 /// is not mapped.
 ///
-/// `owner` must keep the range mapped while it is registered. If the range were remapped, the
+/// `mapping_owner` must keep the range mapped while it is registered. If the range were remapped, the
 /// device would keep reading the old pinned pages, and its output would be wrong.
 pub(crate) fn register(
     module: &Arc<KernelModule>,
-    registrations: &RegisteredRanges,
-    owner: Box<dyn Any + Send + Sync>,
+    registered_ranges: &RegisteredRanges,
+    mapping_owner: Box<dyn Any + Send + Sync>,
     start_address: usize,
-    bytes: usize,
+    size_bytes: usize,
 ) -> Result<(), DeviceError> {
     module.make_current()?;
     // SAFETY: the call either pins pages of this process or fails. It does not access their
@@ -131,19 +131,19 @@ pub(crate) fn register(
     unsafe {
         sys::cuMemHostRegister_v2(
             start_address as *mut _,
-            bytes,
+            size_bytes,
             sys::CU_MEMHOSTREGISTER_PORTABLE,
         )
     }
     .result()
     .with_call_name("cuMemHostRegister")?;
-    registrations.add(
+    registered_ranges.add(
         start_address,
-        bytes,
+        size_bytes,
         HostRegistration {
             module: module.clone(),
             start_address,
-            _owner: owner,
+            _mapping_owner: mapping_owner,
         },
     );
     Ok(())
@@ -180,20 +180,20 @@ impl DeviceMemory {
     /// Wraps device memory that was allocated elsewhere, such as a network card's receive buffer.
     ///
     /// # Safety
-    /// `start` must be a multiple of 16, and point to `bytes` bytes of device memory that outlive
+    /// `start_address` must be a multiple of 16, and point to `size_bytes` bytes of device memory that outlive
     /// the returned value. Nothing else may use that memory while a method runs.
     pub unsafe fn adopt(
         module: &Arc<KernelModule>,
-        start: u64,
-        bytes: usize,
+        start_address: u64,
+        size_bytes: usize,
     ) -> Result<Self, DeviceError> {
         catch_driver_panic(|| {
             module.make_current()?;
             Ok(Self {
                 stream: Stream::new(module.context())?,
                 module: module.clone(),
-                start_address: start,
-                size_bytes: bytes,
+                start_address,
+                size_bytes,
                 free_on_drop: false,
             })
         })
@@ -224,20 +224,20 @@ impl DeviceMemory {
         self.finish()
     }
 
-    /// Copies the first `bytes` bytes of this memory to the host.
-    pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
-        self.check_capacity_and_make_current(bytes)?;
-        let mut destination = PinnedMemory::new(self.module.context(), bytes)?;
-        // SAFETY: both ranges are valid for `bytes` bytes. If waiting for the copy fails,
-        // `destination` is leaked.
+    /// Copies the first `byte_count` bytes of this memory to the host.
+    pub fn read(&mut self, byte_count: usize) -> Result<Vec<u8>, DeviceError> {
+        self.check_capacity_and_make_current(byte_count)?;
+        let mut host_buffer = PinnedMemory::new(self.module.context(), byte_count)?;
+        // SAFETY: both ranges are valid for `byte_count` bytes. If waiting for the copy fails,
+        // `host_buffer` is leaked.
         unsafe {
             self.stream
-                .copy_to_host(destination.as_mut_ptr(), self.start_address, bytes)?;
+                .copy_to_host(host_buffer.as_mut_ptr(), self.start_address, byte_count)?;
         };
         match self.finish() {
-            Ok(()) => Ok(destination.to_vec()),
+            Ok(()) => Ok(host_buffer.to_vec()),
             Err(error) => {
-                std::mem::forget(destination);
+                std::mem::forget(host_buffer);
                 Err(error)
             }
         }
@@ -251,7 +251,7 @@ impl DeviceMemory {
     }
 
     /// Reconstructs the shards listed in `requested_indices`, in each of the first `stripe_count`
-    /// stripes. `present` says which shards are available.
+    /// stripes. `is_shard_present` says which shards are available.
     ///
     /// Returns `false` without doing anything if fewer than ten shards are present, or if
     /// `requested_indices` is not a list of one to four missing shards.
@@ -259,39 +259,42 @@ impl DeviceMemory {
         &mut self,
         stripe_count: usize,
         shard_bytes: usize,
-        present: [bool; TOTAL_SHARDS],
+        is_shard_present: [bool; TOTAL_SHARDS],
         requested_indices: &[usize],
     ) -> Result<bool, DeviceError> {
         let is_missing_shard = |shard_index: &usize| {
-            present
+            is_shard_present
                 .get(*shard_index)
                 .is_some_and(|is_present| !is_present)
         };
-        let has_enough_shards =
-            present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
-        let Some(work) = (has_enough_shards && requested_indices.iter().all(is_missing_shard))
-            .then(|| StripeOperation::rebuild(present, requested_indices))
+        let has_enough_shards = is_shard_present
+            .iter()
+            .filter(|is_present| **is_present)
+            .count()
+            >= TOTAL_SHARDS - 4;
+        let Some(operation) = (has_enough_shards && requested_indices.iter().all(is_missing_shard))
+            .then(|| StripeOperation::rebuild(is_shard_present, requested_indices))
             .flatten()
         else {
             return Ok(false);
         };
-        self.launch(stripe_count, shard_bytes, &work)?;
+        self.launch(stripe_count, shard_bytes, &operation)?;
         self.finish()?;
         Ok(true)
     }
 
-    /// Starts `work` on the first `stripe_count` stripes, without waiting.
+    /// Starts `operation` on the first `stripe_count` stripes, without waiting.
     pub(crate) fn launch(
         &mut self,
         stripe_count: usize,
         shard_bytes: usize,
-        work: &StripeOperation,
+        operation: &StripeOperation,
     ) -> Result<(), DeviceError> {
         let needed_bytes = stripe_count
             .checked_mul(shard_bytes)
             .and_then(|bytes| bytes.checked_mul(TOTAL_SHARDS));
         if shard_bytes == 0
-            || needed_bytes.is_none_or(|needed_bytes| needed_bytes > self.size_bytes)
+            || needed_bytes.is_none_or(|needed| needed > self.size_bytes)
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
@@ -313,19 +316,19 @@ impl DeviceMemory {
             .collect();
         // SAFETY: the stripes are within this memory, and the caller keeps the memory borrowed
         // until the operation has completed.
-        unsafe { self.stream.launch(&self.module, work, &stripes) }
+        unsafe { self.stream.launch(&self.module, operation, &stripes) }
     }
 
     /// Starts copying the range `0..bytes` to `bytes..2 * bytes`, without waiting. Used to measure
     /// peak memory bandwidth.
-    pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
-        self.check_capacity_and_make_current(bytes.saturating_mul(2))?;
+    pub(crate) fn launch_copy(&mut self, byte_count: usize) -> Result<(), DeviceError> {
+        self.check_capacity_and_make_current(byte_count.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.
         unsafe {
             self.stream.copy_within_device(
-                self.start_address + bytes as u64,
+                self.start_address + byte_count as u64,
                 self.start_address,
-                bytes,
+                byte_count,
             )
         }
     }

@@ -97,51 +97,67 @@ impl Stream {
     }
 
     /// # Safety
-    /// `source` must point to `bytes` bytes of host memory that stay readable until the copy
-    /// completes. `destination` must point to `bytes` bytes of device memory that nothing else uses
+    /// `source_ptr` must point to `byte_count` bytes of host memory that stay readable until the copy
+    /// completes. `destination_address` must point to `byte_count` bytes of device memory that nothing else uses
     /// meanwhile.
     pub(crate) unsafe fn copy_to_device(
         &self,
-        destination: u64,
-        source: *const u8,
-        bytes: usize,
+        destination_address: u64,
+        source_ptr: *const u8,
+        byte_count: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { sys::cuMemcpyHtoDAsync_v2(destination, source.cast(), bytes, self.handle) }
-            .result()
-            .with_call_name("cuMemcpyHtoDAsync")
+        unsafe {
+            sys::cuMemcpyHtoDAsync_v2(
+                destination_address,
+                source_ptr.cast(),
+                byte_count,
+                self.handle,
+            )
+        }
+        .result()
+        .with_call_name("cuMemcpyHtoDAsync")
     }
 
     /// # Safety
-    /// `destination` must point to `bytes` bytes of host memory that stay writable until the copy
-    /// completes. `source` must point to `bytes` bytes of device memory. Nothing else may use
+    /// `destination_ptr` must point to `byte_count` bytes of host memory that stay writable until the copy
+    /// completes. `source_address` must point to `byte_count` bytes of device memory. Nothing else may use
     /// either range meanwhile.
     pub(crate) unsafe fn copy_to_host(
         &self,
-        destination: *mut u8,
-        source: u64,
-        bytes: usize,
+        destination_ptr: *mut u8,
+        source_address: u64,
+        byte_count: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { sys::cuMemcpyDtoHAsync_v2(destination.cast(), source, bytes, self.handle) }
-            .result()
-            .with_call_name("cuMemcpyDtoHAsync")
+        unsafe {
+            sys::cuMemcpyDtoHAsync_v2(
+                destination_ptr.cast(),
+                source_address,
+                byte_count,
+                self.handle,
+            )
+        }
+        .result()
+        .with_call_name("cuMemcpyDtoHAsync")
     }
 
     /// # Safety
     /// Both ranges must be device memory, and must not overlap.
     pub(crate) unsafe fn copy_within_device(
         &self,
-        destination: u64,
-        source: u64,
-        bytes: usize,
+        destination_address: u64,
+        source_address: u64,
+        byte_count: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { result::memcpy_dtod_async(destination, source, bytes, self.handle) }
-            .with_call_name("cuMemcpyDtoDAsync")
+        unsafe {
+            result::memcpy_dtod_async(destination_address, source_address, byte_count, self.handle)
+        }
+        .with_call_name("cuMemcpyDtoDAsync")
     }
 
-    /// Launches the kernel for `work` on all of `stripes`, without waiting. `module` must belong to
+    /// Launches the kernel for `operation` on all of `stripes`, without waiting. `module` must belong to
     /// this stream's context.
     ///
     /// # Safety
@@ -150,11 +166,11 @@ impl Stream {
     pub(crate) unsafe fn launch(
         &self,
         module: &KernelModule,
-        work: &StripeOperation,
+        operation: &StripeOperation,
         stripes: &[Stripe],
     ) -> Result<(), DeviceError> {
-        let coefficient_words = work.coefficient_words();
-        let function = module.kernel_functions[work.kernel as usize];
+        let coefficient_words = operation.coefficient_words();
+        let kernel_function = module.kernel_functions[operation.kernel as usize];
         for KernelLaunch {
             block_count,
             stripes,
@@ -173,7 +189,7 @@ impl Stream {
             };
             // SAFETY: the parameters match the kernel's signature, and the caller guarantees that
             // the stripes are valid device memory.
-            unsafe { self.launch_function(function, (block_count, stripes), parameters)? };
+            unsafe { self.launch_function(kernel_function, (block_count, stripes), parameters)? };
         }
         Ok(())
     }
@@ -181,19 +197,28 @@ impl Stream {
     /// Launches a kernel on a grid of CUDA thread blocks.
     ///
     /// # Safety
-    /// `function` must belong to this stream's context, and `parameters` must match its signature.
+    /// `kernel_function` must belong to this stream's context, and `parameters` must match its signature.
     /// The driver reads the parameters before the call returns. Pointers among them must point to
     /// device memory that nothing else uses until the kernel completes.
     pub(super) unsafe fn launch_function(
         &self,
-        function: sys::CUfunction,
+        kernel_function: sys::CUfunction,
         (grid_width, grid_height): (u32, u32),
         parameters: &mut [*mut c_void],
     ) -> Result<(), DeviceError> {
         let (grid_dim, block_dim) = ((grid_width, grid_height, 1), (THREADS_PER_BLOCK, 1, 1));
         // SAFETY: guaranteed by the caller.
-        unsafe { result::launch_kernel(function, grid_dim, block_dim, 0, self.handle, parameters) }
-            .with_call_name("cuLaunchKernel")
+        unsafe {
+            result::launch_kernel(
+                kernel_function,
+                grid_dim,
+                block_dim,
+                0,
+                self.handle,
+                parameters,
+            )
+        }
+        .with_call_name("cuLaunchKernel")
     }
 
     /// Records `end_event`, which completes when everything launched so far has completed.

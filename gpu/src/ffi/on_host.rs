@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use libloading::Library;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
-use crate::device::{Device, DeviceError, InputLocation, Slot, StripeJob, group_by_work};
+use crate::device::{Device, DeviceError, InputLocation, Slot, StripeJob, group_by_operation};
 use crate::host_memory::RegisteredRanges;
 use crate::work::{Kernel, KernelLaunch, StripeOperation, split_into_launches};
 
@@ -79,9 +79,9 @@ pub(crate) fn compile_shared_library(
     None
 }
 
-fn load_kernels(dir: tempfile::TempDir) -> HostKernels {
+fn load_kernels(library_dir: tempfile::TempDir) -> HostKernels {
     // SAFETY: the library is built from this crate's source, and has no initialisers.
-    let library = unsafe { Library::new(dir.path().join("code.so")) }.unwrap();
+    let library = unsafe { Library::new(library_dir.path().join("code.so")) }.unwrap();
     // Leak the library, so that no function pointer outlives its code.
     let library: &'static Library = Box::leak(Box::new(library));
     HostKernels(Kernel::ALL.map(|kernel| {
@@ -119,13 +119,13 @@ impl HostSlot {
         }
     }
 
-    /// Sets `output_range` to the part of `memory` that will hold the output shards of `work`.
-    pub(crate) fn set_output_range(&mut self, work: &StripeOperation, shard_bytes: usize) {
+    /// Sets `output_range` to the part of `memory` that will hold the output shards of `operation`.
+    pub(crate) fn set_output_range(&mut self, operation: &StripeOperation, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
-        self.output_range = start..start + work.output_indices().len() * shard_bytes;
+        self.output_range = start..start + operation.output_indices().len() * shard_bytes;
     }
 
-    pub(crate) fn outputs_mut(&mut self) -> &mut [u8] {
+    pub(crate) fn output_shards_mut(&mut self) -> &mut [u8] {
         &mut self.memory[self.output_range.clone()]
     }
 }
@@ -171,15 +171,17 @@ impl Device for HostDevice {
             job.slot.set_output_range(&job.work, job.shard_bytes);
             slot_addresses.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
-        for (work, stripes) in group_by_work(jobs, |job_index, _| slot_addresses[job_index]) {
-            let coefficient_words = work.coefficient_words();
+        for (operation, stripes) in
+            group_by_operation(jobs, |job_index, _| slot_addresses[job_index])
+        {
+            let coefficient_words = operation.coefficient_words();
             for KernelLaunch {
                 block_count,
                 stripes,
                 batch,
             } in split_into_launches(&stripes)
             {
-                let kernel = self.kernels.0[work.kernel as usize];
+                let kernel = self.kernels.0[operation.kernel as usize];
                 // SAFETY: every stripe is in the slot of one of `jobs`, which are borrowed
                 // exclusively. The parameters match the kernel's signature.
                 unsafe {

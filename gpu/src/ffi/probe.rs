@@ -39,12 +39,12 @@ pub(crate) fn compiler_is_present() -> bool {
 /// Returns the CUDA version that the driver supports, as `(major, minor)`.
 pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
     result::init().with_call_name("cuInit")?;
-    let mut version = 0;
+    let mut encoded_version = 0;
     // SAFETY: the driver is loaded and initialised, and the pointer refers to a live integer.
-    unsafe { sys::cuDriverGetVersion(&raw mut version) }
+    unsafe { sys::cuDriverGetVersion(&raw mut encoded_version) }
         .result()
         .with_call_name("cuDriverGetVersion")?;
-    Ok((version / 1000, version % 1000 / 10))
+    Ok((encoded_version / 1000, encoded_version % 1000 / 10))
 }
 
 /// Lists the driver's devices.
@@ -54,27 +54,27 @@ pub(crate) fn devices() -> Result<Vec<DeviceInfo>, DeviceError> {
 }
 
 /// Describes the device with this ordinal.
-pub(super) fn device_info(ordinal: i32) -> Result<DeviceInfo, DeviceError> {
-    query_device(ordinal).with_call_name("cuDeviceGetAttribute")
+pub(super) fn device_info(device_ordinal: i32) -> Result<DeviceInfo, DeviceError> {
+    query_device(device_ordinal).with_call_name("cuDeviceGetAttribute")
 }
 
-fn query_device(ordinal: i32) -> Result<DeviceInfo, result::DriverError> {
+fn query_device(device_ordinal: i32) -> Result<DeviceInfo, result::DriverError> {
     use sys::CUdevice_attribute::{
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR,
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
     };
-    let handle = result::device::get(ordinal)?;
+    let device_handle = result::device::get(device_ordinal)?;
     // SAFETY: the driver has just returned the handle.
     let (major, minor, memory_bytes) = unsafe {
         (
-            result::device::get_attribute(handle, MAJOR)?,
-            result::device::get_attribute(handle, MINOR)?,
-            result::device::total_mem(handle)?,
+            result::device::get_attribute(device_handle, MAJOR)?,
+            result::device::get_attribute(device_handle, MINOR)?,
+            result::device::total_mem(device_handle)?,
         )
     };
     Ok(DeviceInfo {
-        ordinal,
-        name: result::device::get_name(handle)?,
+        ordinal: device_ordinal,
+        name: result::device::get_name(device_handle)?,
         compute_capability: (major, minor),
         memory_bytes,
     })

@@ -33,7 +33,7 @@ use crate::selector::STARTUP_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// Required alignment of memory that is hashed on the GPU. The BLAKE3 kernels load vectors of this
 /// size.
-const VECTOR_BYTES: u64 = 16;
+const HASH_ALIGN_BYTES: u64 = 16;
 
 /// Owns memory on a CUDA device, and keeps it allocated.
 ///
@@ -133,7 +133,7 @@ impl CudaDevices {
                 DRIVER_LOADED.get_or_init(|| ());
             }
             result::init().with_call_name("cuInit")?;
-            Ok(locate_range(address, bytes))
+            Ok(validate_device_range(address, bytes))
         })??;
         let worker = self.get_or_create_worker(pointer_info.owning_device_ordinal)?;
         let region = CudaRegion {
@@ -146,17 +146,17 @@ impl CudaDevices {
     }
 
     fn get_or_create_worker(&self, ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
-        let mut workers = self.workers_by_ordinal.lock();
-        if let Some((_, worker)) = workers
+        let mut workers_by_ordinal = self.workers_by_ordinal.lock();
+        if let Some((_, worker)) = workers_by_ordinal
             .iter()
-            .find(|(device_ordinal, _)| *device_ordinal == ordinal)
+            .find(|(cached_ordinal, _)| *cached_ordinal == ordinal)
         {
             return Ok(worker.clone());
         }
         let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
             DeviceWorker::new(ordinal)
         })?);
-        workers.push((ordinal, worker.clone()));
+        workers_by_ordinal.push((ordinal, worker.clone()));
         Ok(worker)
     }
 }
@@ -244,7 +244,7 @@ impl CudaRegion {
                 "the GPU memory does not belong to the device's primary CUDA context",
             );
         }
-        if !self.address().is_multiple_of(VECTOR_BYTES) {
+        if !self.address().is_multiple_of(HASH_ALIGN_BYTES) {
             return not_shared_error("the GPU memory is not aligned to 16 bytes");
         }
         let dma_buf_attribute = DeviceAttribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
@@ -256,7 +256,7 @@ impl CudaRegion {
         }
         self.flush_rdma_writes()?;
         Ok(catch_driver_panic(|| {
-            self.worker.check_hash_kernels()?;
+            self.worker.ensure_digest_kernels_loaded()?;
             export_dma_buf(&self.worker, self.address(), self.bytes())
         })?)
     }
@@ -289,15 +289,15 @@ impl CudaRegion {
     /// address must be a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
         let source_address = self.checked_range_address(range.clone())?;
-        let device_subtree_count = subtree_count(range.len());
+        let leading_subtree_count = subtree_count(range.len());
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         let chaining_values = catch_driver_panic(|| unsafe {
             self.worker
-                .hash_subtrees(source_address, device_subtree_count)
+                .hash_subtrees(source_address, leading_subtree_count)
         })?;
-        let mut last_subtree = vec![0; range.len() - device_subtree_count * SUBTREE_BYTES];
+        let mut last_subtree = vec![0; range.len() - leading_subtree_count * SUBTREE_BYTES];
         self.read(
-            range.start + device_subtree_count * SUBTREE_BYTES,
+            range.start + leading_subtree_count * SUBTREE_BYTES,
             &mut last_subtree,
         )?;
         Ok(finish_digest(chaining_values, &last_subtree))
@@ -361,26 +361,26 @@ struct PointerInfo {
 
 /// Looks up an address range with the driver. Fails unless the whole range lies in the memory of a
 /// single device.
-fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError> {
+fn validate_device_range(address: u64, size_bytes: usize) -> Result<PointerInfo, PointerError> {
     let end_address = address
-        .checked_add(bytes as u64)
+        .checked_add(size_bytes as u64)
         .ok_or(PointerError::Unknown(address))?;
     let first_mapping = query_pointer(address)?;
-    let mut mapped_end = first_mapping.mapping_end_address;
+    let mut mapped_end_address = first_mapping.mapping_end_address;
     // A range may span several mappings, provided that they are contiguous and on the same device.
-    while mapped_end < end_address {
-        match query_pointer(mapped_end) {
+    while mapped_end_address < end_address {
+        match query_pointer(mapped_end_address) {
             Ok(next_mapping)
                 if next_mapping.owning_device_ordinal == first_mapping.owning_device_ordinal
-                    && next_mapping.mapping_end_address > mapped_end =>
+                    && next_mapping.mapping_end_address > mapped_end_address =>
             {
-                mapped_end = next_mapping.mapping_end_address;
+                mapped_end_address = next_mapping.mapping_end_address;
             }
             _ => {
                 return Err(PointerError::TooLong {
                     address,
-                    bytes,
-                    room: mapped_end - address,
+                    bytes: size_bytes,
+                    room: mapped_end_address - address,
                 });
             }
         }
@@ -389,8 +389,8 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
 }
 
 fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
-    let (mut memory_type, mut is_managed, mut ordinal) = (0_u32, 0_u32, -1_i32);
-    let (mut context, mut mapping_start_address, mut mapping_bytes) =
+    let (mut memory_type, mut is_managed, mut device_ordinal) = (0_u32, 0_u32, -1_i32);
+    let (mut context_handle, mut mapping_start_address, mut mapping_bytes) =
         (ptr::null_mut::<u8>(), 0_u64, 0_usize);
     let attributes = [
         (
@@ -403,11 +403,11 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         ),
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL,
-            (&raw mut ordinal).cast(),
+            (&raw mut device_ordinal).cast(),
         ),
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_CONTEXT,
-            (&raw mut context).cast(),
+            (&raw mut context_handle).cast(),
         ),
         (
             PointerAttribute::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
@@ -418,17 +418,17 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
             (&raw mut mapping_bytes).cast(),
         ),
     ];
-    let (mut attribute_names, mut outputs) = (
+    let (mut attribute_names, mut value_pointers) = (
         attributes.map(|(name, _)| name),
-        attributes.map(|(_, output)| output),
+        attributes.map(|(_, value_pointer)| value_pointer),
     );
-    // SAFETY: each entry of `outputs` points to a variable of its attribute's size. The driver
+    // SAFETY: each entry of `value_pointers` points to a variable of its attribute's size. The driver
     // accepts any value for `address`.
     let status = unsafe {
         sys::cuPointerGetAttributes(
             attributes.len() as u32,
             attribute_names.as_mut_ptr(),
-            outputs.as_mut_ptr(),
+            value_pointers.as_mut_ptr(),
             address,
         )
     };
@@ -436,11 +436,11 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let is_device_memory =
         memory_type == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
     match status.result() {
-        Ok(()) if is_device_memory && ordinal >= 0 && mapping_end_address > address => {
+        Ok(()) if is_device_memory && device_ordinal >= 0 && mapping_end_address > address => {
             Ok(PointerInfo {
-                owning_device_ordinal: ordinal,
+                owning_device_ordinal: device_ordinal,
                 is_managed: is_managed != 0,
-                context_handle: context as usize,
+                context_handle: context_handle as usize,
                 mapping_end_address,
             })
         }
@@ -462,11 +462,11 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
 fn export_dma_buf(
     worker: &DeviceWorker,
     address: u64,
-    bytes: usize,
+    size_bytes: usize,
 ) -> Result<DmaBuf, DeviceError> {
     let page_size = rustix::param::page_size() as u64;
     let aligned_start = address - address % page_size;
-    let aligned_length = (address + bytes as u64).next_multiple_of(page_size) - aligned_start;
+    let aligned_length = (address + size_bytes as u64).next_multiple_of(page_size) - aligned_start;
     let mut fd = -1_i32;
     let handle_type = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
     let _context_guard = worker.context.enter_scoped()?;

@@ -80,9 +80,10 @@ impl ChainingValueBuffer {
         // The buffer has two parts. The first holds the chaining values of the chunks. The second
         // is half as large, and holds the chaining values of their parents. Each higher tree level
         // reads one part and writes the other.
-        let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
+        let buffer_bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
-        let start_address = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
+        let start_address =
+            unsafe { result::malloc_sync(buffer_bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
             start_address,
             context: context.clone(),
@@ -129,7 +130,7 @@ impl Lane {
 pub(super) struct DeviceWorker {
     pub(super) context: Arc<CudaContext>,
     idle_lanes: Mutex<Vec<Lane>>,
-    kernels: OnceLock<Result<DigestKernels, DeviceError>>,
+    digest_kernels: OnceLock<Result<DigestKernels, DeviceError>>,
 }
 
 impl DeviceWorker {
@@ -138,7 +139,7 @@ impl DeviceWorker {
         Ok(Self {
             context,
             idle_lanes: Mutex::default(),
-            kernels: OnceLock::new(),
+            digest_kernels: OnceLock::new(),
         })
     }
 
@@ -152,19 +153,19 @@ impl DeviceWorker {
         destination: &mut [u8],
     ) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (chunk_index, chunk) in destination.chunks_mut(STAGING_BYTES).enumerate() {
-                let chunk_address = source_address + (chunk_index * STAGING_BYTES) as u64;
-                // SAFETY: the staging buffer is at least as large as `chunk`, and lives until the
+            for (step_index, step_bytes) in destination.chunks_mut(STAGING_BYTES).enumerate() {
+                let step_address = source_address + (step_index * STAGING_BYTES) as u64;
+                // SAFETY: the staging buffer is at least as large as `step_bytes`, and lives until the
                 // copy completes.
                 unsafe {
                     lane.stream.copy_to_host(
                         lane.staging_buffer.as_mut_ptr(),
-                        chunk_address,
-                        chunk.len(),
+                        step_address,
+                        step_bytes.len(),
                     )?;
                 };
                 lane.wait_for_completion()?;
-                chunk.copy_from_slice(&lane.staging_buffer[..chunk.len()]);
+                step_bytes.copy_from_slice(&lane.staging_buffer[..step_bytes.len()]);
             }
             Ok(())
         })
@@ -180,16 +181,16 @@ impl DeviceWorker {
         source: &[u8],
     ) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (chunk_index, chunk) in source.chunks(STAGING_BYTES).enumerate() {
-                let chunk_address = destination_address + (chunk_index * STAGING_BYTES) as u64;
-                lane.staging_buffer[..chunk.len()].copy_from_slice(chunk);
+            for (step_index, step_bytes) in source.chunks(STAGING_BYTES).enumerate() {
+                let step_address = destination_address + (step_index * STAGING_BYTES) as u64;
+                lane.staging_buffer[..step_bytes.len()].copy_from_slice(step_bytes);
                 // SAFETY: the staging buffer holds the bytes to copy, and lives until the copy
                 // completes.
                 unsafe {
                     lane.stream.copy_to_device(
-                        chunk_address,
+                        step_address,
                         lane.staging_buffer.as_ptr(),
-                        chunk.len(),
+                        step_bytes.len(),
                     )?;
                 };
                 lane.wait_for_completion()?;
@@ -199,7 +200,7 @@ impl DeviceWorker {
     }
 
     /// Loads the BLAKE3 kernels if necessary, and fails if they cannot be loaded.
-    pub(super) fn check_hash_kernels(&self) -> Result<(), DeviceError> {
+    pub(super) fn ensure_digest_kernels_loaded(&self) -> Result<(), DeviceError> {
         self.get_or_load_kernels().map(drop)
     }
 
@@ -218,7 +219,7 @@ impl DeviceWorker {
         }
         let kernels = self.get_or_load_kernels()?;
         self.with_lane(|lane| {
-            let scratch_address = match &mut lane.chaining_value_buffer {
+            let chaining_value_buffer_address = match &mut lane.chaining_value_buffer {
                 Some(buffer) => buffer.start_address,
                 unallocated_buffer => {
                     unallocated_buffer
@@ -232,27 +233,27 @@ impl DeviceWorker {
                     SUBTREES_PER_BATCH.min(subtree_count - first_subtree_index);
                 // SAFETY: the caller guarantees that the input is valid, and the lane owns the
                 // chaining value buffer.
-                let chaining_values_address = unsafe {
-                    launch_tree_levels(
+                let subtree_roots_address = unsafe {
+                    launch_subtree_hashing(
                         lane,
                         kernels,
                         input_address,
-                        scratch_address,
+                        chaining_value_buffer_address,
                         (first_subtree_index, batch_subtree_count),
                     )?
                 };
-                let chaining_values_bytes = batch_subtree_count * CHAINING_VALUE_BYTES;
+                let subtree_roots_bytes = batch_subtree_count * CHAINING_VALUE_BYTES;
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
                     lane.stream.copy_to_host(
                         lane.staging_buffer.as_mut_ptr(),
-                        chaining_values_address,
-                        chaining_values_bytes,
+                        subtree_roots_address,
+                        subtree_roots_bytes,
                     )?;
                 };
                 lane.wait_for_completion()?;
                 chaining_values.extend(
-                    lane.staging_buffer[..chaining_values_bytes]
+                    lane.staging_buffer[..subtree_roots_bytes]
                         .as_chunks::<CHAINING_VALUE_BYTES>()
                         .0,
                 );
@@ -275,20 +276,20 @@ impl DeviceWorker {
                 _module: module,
             })
         };
-        self.kernels
+        self.digest_kernels
             .get_or_init(load_kernels)
             .as_ref()
             .map_err(Clone::clone)
     }
 
-    /// Runs `work` with an idle lane, or with a new lane if none is idle.
+    /// Runs `use_lane` with an idle lane, or with a new lane if none is idle.
     ///
-    /// The lane is leaked if the device may still use its buffers. That happens if `work` times
-    /// out. It also happens if `work` fails in another way, and the copies and kernels that it
+    /// The lane is leaked if the device may still use its buffers. That happens if `use_lane` times
+    /// out. It also happens if `use_lane` fails in another way, and the copies and kernels that it
     /// queued do not complete.
     fn with_lane<T>(
         &self,
-        work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
+        use_lane: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
     ) -> Result<T, DeviceError> {
         let _context_guard = self.context.enter_scoped()?;
         let idle_lane = self.idle_lanes.lock().pop();
@@ -300,7 +301,7 @@ impl DeviceWorker {
                 chaining_value_buffer: None,
             },
         };
-        let result = work(&mut lane);
+        let result = use_lane(&mut lane);
         if result.is_ok()
             || (!matches!(result, Err(DeviceError::Hung(_))) && lane.wait_for_completion().is_ok())
         {
@@ -317,19 +318,19 @@ impl DeviceWorker {
 /// stored.
 ///
 /// # Safety
-/// The input at `input_address` must contain those subtrees, and `scratch_address` must be the
+/// The input at `input_address` must contain those subtrees, and `chaining_value_buffer_address` must be the
 /// start of a [`ChainingValueBuffer`].
-unsafe fn launch_tree_levels(
+unsafe fn launch_subtree_hashing(
     lane: &Lane,
     kernels: &DigestKernels,
     input_address: u64,
-    scratch_address: u64,
+    chaining_value_buffer_address: u64,
     (first_subtree_index, subtree_count): (usize, usize),
 ) -> Result<u64, DeviceError> {
     let mut node_count = (subtree_count << SUBTREE_LEVELS) as u64;
     let (mut current_level_address, mut next_level_address) = (
-        scratch_address,
-        scratch_address + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
+        chaining_value_buffer_address,
+        chaining_value_buffer_address + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
     );
     let chunk_level = TreeLevelParameters {
         input_address: input_address + (first_subtree_index * SUBTREE_BYTES) as u64,
@@ -361,11 +362,11 @@ unsafe fn launch_tree_levels(
 }
 
 /// # Safety
-/// The addresses in `level` must point to device memory, and `function` must be one of the two
+/// The addresses in `level` must point to device memory, and `kernel_function` must be one of the two
 /// digest kernels.
 unsafe fn launch_tree_level(
     lane: &Lane,
-    function: sys::CUfunction,
+    kernel_function: sys::CUfunction,
     mut level: TreeLevelParameters,
 ) -> Result<(), DeviceError> {
     let block_count = level.node_count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
@@ -374,6 +375,6 @@ unsafe fn launch_tree_level(
     // `TreeLevelParameters`.
     unsafe {
         lane.stream
-            .launch_function(function, (block_count, 1), &mut parameters)
+            .launch_function(kernel_function, (block_count, 1), &mut parameters)
     }
 }

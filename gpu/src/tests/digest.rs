@@ -1,7 +1,7 @@
 //! Tests the GPU's BLAKE3 kernels, by running their bundled PTX (NVIDIA's assembly language) in an
 //! interpreter. The kernels hash one subtree of BLAKE3's binary tree, one tree level per launch.
 
-use super::ptx::{Program, VectorMemory};
+use super::ptx::{ParsedKernel, VectorMemory};
 use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, finish_digest};
 use crate::work::THREADS_PER_BLOCK;
 use blake3::hazmat::HasherExt as _;
@@ -20,20 +20,24 @@ impl VectorMemory for SimulatedMemory {
     }
 }
 
-fn run_tree_level(program: &Program, tree_level_fields: [u64; 4], memory: &mut SimulatedMemory) {
+fn run_tree_level(
+    kernel: &ParsedKernel,
+    tree_level_fields: [u64; 4],
+    memory: &mut SimulatedMemory,
+) {
     let tree_level_bytes: Vec<u8> = tree_level_fields
         .into_iter()
         .flat_map(u64::to_le_bytes)
         .collect();
     let block_count = tree_level_fields[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
-    program.run_grid((block_count, 1), &[&tree_level_bytes, &[]], memory);
+    kernel.run_grid((block_count, 1), &[&tree_level_bytes, &[]], memory);
 }
 
 #[test]
 fn ptx_chaining_values_match_blake3() {
-    let (chunk_program, parent_program) = (
-        Program::parse(DIGEST_PTX, "chunks"),
-        Program::parse(DIGEST_PTX, "parents"),
+    let (chunk_kernel, parent_kernel) = (
+        ParsedKernel::parse(DIGEST_PTX, "chunks"),
+        ParsedKernel::parse(DIGEST_PTX, "parents"),
     );
     let input: Vec<u8> = (0..3 * SUBTREE_BYTES)
         .map(|index| ((index * 31) >> 3) as u8)
@@ -53,7 +57,7 @@ fn ptx_chaining_values_match_blake3() {
     ];
     let mut node_count = 1 << SUBTREE_LEVELS;
     run_tree_level(
-        &chunk_program,
+        &chunk_kernel,
         [
             BASE_ADDRESS + SUBTREE_BYTES as u64,
             first_scratch_address,
@@ -67,14 +71,18 @@ fn ptx_chaining_values_match_blake3() {
     for _ in 0..SUBTREE_LEVELS {
         node_count /= 2;
         run_tree_level(
-            &parent_program,
+            &parent_kernel,
             [current_level_address, next_level_address, 0, node_count],
             &mut memory,
         );
         (current_level_address, next_level_address) = (next_level_address, current_level_address);
     }
-    let offset = (current_level_address - BASE_ADDRESS) as usize;
-    chaining_values.push(memory.0[offset..offset + 32].try_into().unwrap());
+    let subtree_root_offset = (current_level_address - BASE_ADDRESS) as usize;
+    chaining_values.push(
+        memory.0[subtree_root_offset..subtree_root_offset + 32]
+            .try_into()
+            .unwrap(),
+    );
     assert_eq!(
         finish_digest(chaining_values, &input[2 * SUBTREE_BYTES..]),
         *blake3::hash(&input).as_bytes()

@@ -3,7 +3,7 @@
 //! compiler's output (`kernel/code.ptx`, run in an interpreter).
 
 use super::ptx::PtxDevice;
-use super::{Shards, loss_patterns, random_stripe};
+use super::{StripeShards, loss_patterns, random_stripe};
 use crate::device::{Device, InputLocation, Slot, StripeJob};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::work::StripeOperation;
@@ -13,25 +13,25 @@ use crate::work::StripeOperation;
 fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
     free_slots: &mut Vec<HostSlot>,
-    batch: &[(StripeOperation, &Shards)],
+    batch: &[(StripeOperation, &StripeShards)],
 ) {
     let mut jobs: Vec<StripeJob<HostSlot>> = batch
         .iter()
-        .map(|(work, shards)| {
+        .map(|(operation, shards)| {
             let mut slot = free_slots
                 .pop()
                 .unwrap_or_else(|| device.allocate_slot().unwrap());
             let shard_bytes = shards[0].len();
-            for (buffer, source_index) in slot
+            for (staged_shard, source_index) in slot
                 .inputs()
                 .chunks_exact_mut(shard_bytes)
-                .zip(work.sources)
+                .zip(operation.sources)
             {
-                buffer.copy_from_slice(&shards[source_index]);
+                staged_shard.copy_from_slice(&shards[source_index]);
             }
             slot.inputs()[10 * shard_bytes..14 * shard_bytes].fill(0xee);
             StripeJob {
-                work: work.clone(),
+                work: operation.clone(),
                 shard_bytes,
                 input_locations: [InputLocation::Staged; 10],
                 slot,
@@ -39,23 +39,23 @@ fn check_batch(
         })
         .collect();
     device.launch(0, &mut jobs).unwrap();
-    for (job, (work, shards)) in jobs.into_iter().zip(batch) {
-        for (output, shard_index) in job
+    for (job, (operation, shards)) in jobs.into_iter().zip(batch) {
+        for (output_shard, shard_index) in job
             .slot
             .outputs()
             .chunks_exact(job.shard_bytes)
-            .zip(work.output_indices())
+            .zip(operation.output_indices())
         {
             assert!(
-                output == shards[*shard_index],
+                output_shard == shards[*shard_index],
                 "kernel {:?} computed shard {shard_index} ({} bytes) incorrectly",
-                work.kernel,
+                operation.kernel,
                 job.shard_bytes
             );
         }
         assert_eq!(
             job.slot.outputs().len(),
-            work.output_indices().len() * job.shard_bytes
+            operation.output_indices().len() * job.shard_bytes
         );
         free_slots.push(job.slot);
     }
@@ -145,13 +145,13 @@ fn host_kernels_handle_many_shard_lengths() {
     for shard_bytes in shard_lengths {
         let shards = random_stripe(shard_bytes, shard_bytes as u64);
         let is_present = std::array::from_fn(|shard_index| shard_index >= 4);
-        let rebuild_work = StripeOperation::rebuild(is_present, &[3, 1, 0, 2]).unwrap();
+        let rebuild_operation = StripeOperation::rebuild(is_present, &[3, 1, 0, 2]).unwrap();
         check_batch(
             &mut device,
             &mut free_slots,
             &[
                 (StripeOperation::encode(), &shards),
-                (rebuild_work, &shards),
+                (rebuild_operation, &shards),
             ],
         );
     }
@@ -160,18 +160,22 @@ fn host_kernels_handle_many_shard_lengths() {
 /// Tests a batch with stripes of many sizes. The batch has more stripes than fit in one kernel
 /// launch.
 fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
-    let stripes: Vec<Shards> = (1..=27)
+    let stripes: Vec<StripeShards> = (1..=27)
         .map(|stripe_number| random_stripe(stripe_number * 320, stripe_number as u64))
         .collect();
     let is_present = std::array::from_fn(|shard_index| shard_index != 2 && shard_index != 12);
-    let work_items = [
+    let operations = [
         StripeOperation::encode(),
         StripeOperation::rebuild(is_present, &[2]).unwrap(),
         StripeOperation::rebuild(is_present, &[2, 12]).unwrap(),
     ];
-    let batch: Vec<(StripeOperation, &Shards)> = work_items
+    let batch: Vec<(StripeOperation, &StripeShards)> = operations
         .into_iter()
-        .flat_map(|work| stripes.iter().map(move |shards| (work.clone(), shards)))
+        .flat_map(|operation| {
+            stripes
+                .iter()
+                .map(move |shards| (operation.clone(), shards))
+        })
         .collect();
     check_batch(&mut device, &mut Vec::new(), &batch);
 }

@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 use tenfour_erasure::{Codec, codec_by_name};
 
 /// The 14 shards of a stripe.
-pub(crate) type Shards = [Vec<u8>; 14];
+pub(crate) type StripeShards = [Vec<u8>; 14];
 
 /// Returns the `reed-solomon-erasure` codec, or the scalar codec if this CPU cannot run
 /// `reed-solomon-erasure`.
@@ -24,12 +24,12 @@ fn reference_codec() -> Arc<dyn Codec> {
 }
 
 /// Returns a stripe of random data, with parity from the reference codec.
-pub(crate) fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
+pub(crate) fn random_stripe(shard_bytes: usize, seed: u64) -> StripeShards {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut shards: Shards = std::array::from_fn(|_| vec![0; shard_bytes]);
+    let mut shards: StripeShards = std::array::from_fn(|_| vec![0; shard_bytes]);
     let (data, parity) = shards.split_at_mut(10);
     data.iter_mut().for_each(|shard| rng.fill_bytes(shard));
-    let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
+    let data: [&[u8]; 10] = std::array::from_fn(|shard_index| &data[shard_index][..]);
     let mut parity_shards = parity.iter_mut().map(|shard| &mut shard[..]);
     let mut parity_shards: [&mut [u8]; 4] = std::array::from_fn(|_| parity_shards.next().unwrap());
     reference_codec()
@@ -39,8 +39,8 @@ pub(crate) fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
 }
 
 /// Returns the ten data shards.
-pub(crate) fn data_shards(shards: &Shards) -> [&[u8]; 10] {
-    std::array::from_fn(|shard| &shards[shard][..])
+pub(crate) fn data_shards(shards: &StripeShards) -> [&[u8]; 10] {
+    std::array::from_fn(|shard_index| &shards[shard_index][..])
 }
 
 /// Returns every set of at most four lost shards, as a list of shard indices.

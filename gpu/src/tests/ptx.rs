@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 
-use crate::device::{Device, DeviceError, StripeJob, group_by_work};
+use crate::device::{Device, DeviceError, StripeJob, group_by_operation};
 use crate::ffi::on_host::HostSlot;
 use crate::host_memory::RegisteredRanges;
 use crate::work::{Kernel, KernelLaunch, THREADS_PER_BLOCK, split_into_launches};
@@ -40,7 +40,7 @@ struct Instruction {
 /// special registers `%ctaid.x` (thread block index), `%ctaid.y` (stripe index) and `%tid.x`
 /// (thread index).
 #[derive(Debug)]
-pub(super) struct Program {
+pub(super) struct ParsedKernel {
     instructions: Vec<Instruction>,
     register_count: usize,
 }
@@ -55,7 +55,7 @@ pub(super) trait VectorMemory {
     fn vector_at(&mut self, address: u64) -> &mut [u8; 16];
 }
 
-impl Program {
+impl ParsedKernel {
     pub(super) fn parse(ptx: &'static str, kernel_name: &str) -> Self {
         let entry_prefix = format!(".visible .entry {kernel_name}(");
         let (_, entry_text) = ptx.split_once(&entry_prefix).unwrap();
@@ -63,12 +63,12 @@ impl Program {
         let (body, _) = body.split_once("\n}").unwrap();
         let parameter_count = signature.matches(".param").count() as u64;
         let mut operands_by_name: HashMap<&str, Operand> = HashMap::new();
-        for (name, register) in [
+        for (name, register_index) in [
             ("%ctaid.x", BLOCK_INDEX_REGISTER),
             ("%ctaid.y", STRIPE_INDEX_REGISTER),
             ("%tid.x", THREAD_INDEX_REGISTER),
         ] {
-            operands_by_name.insert(name, Operand::Register(register));
+            operands_by_name.insert(name, Operand::Register(register_index));
         }
         let body_lines = || {
             body.lines()
@@ -76,11 +76,13 @@ impl Program {
                 .map(str::trim)
                 .filter(|line| !line.is_empty())
         };
-        let mut pc = 0;
+        let mut instruction_index = 0;
         for line in body_lines().filter(|line| !line.starts_with('.')) {
             match line.strip_suffix(':') {
-                Some(label) => drop(operands_by_name.insert(label, Operand::Immediate(pc))),
-                None => pc += 1,
+                Some(label) => {
+                    operands_by_name.insert(label, Operand::Immediate(instruction_index));
+                }
+                None => instruction_index += 1,
             }
         }
         let parse_parameter = |name: &str| {
@@ -94,30 +96,27 @@ impl Program {
             ))
         };
         let mut register_count = 3;
-        let mut parse_operand = |entry_text: &'static str| {
-            if let Some(known_operand) = operands_by_name.get(entry_text) {
+        let mut parse_operand = |token: &'static str| {
+            if let Some(known_operand) = operands_by_name.get(token) {
                 return *known_operand;
             }
-            if let Some(value) = entry_text
+            if let Some(value) = token
                 .strip_prefix("0x")
                 .map(|digits| u64::from_str_radix(digits, 16).unwrap())
             {
                 return Operand::Immediate(value);
             }
-            if let Some(value) = entry_text
+            if let Some(value) = token
                 .parse::<i64>()
                 .ok()
                 .map(|value| Operand::Immediate(value as u64))
-                .or(parse_parameter(entry_text))
+                .or(parse_parameter(token))
             {
                 return value;
             }
-            assert!(
-                entry_text.starts_with('%'),
-                "unknown PTX operand {entry_text:?}"
-            );
+            assert!(token.starts_with('%'), "unknown PTX operand {token:?}");
             register_count += 1;
-            operands_by_name.insert(entry_text, Operand::Register(register_count - 1));
+            operands_by_name.insert(token, Operand::Register(register_count - 1));
             Operand::Register(register_count - 1)
         };
         let mut instructions = Vec::new();
@@ -130,7 +129,7 @@ impl Program {
                 Some((predicate, line)) => (Some(parse_operand(predicate)), line.trim()),
                 None => (None, line),
             };
-            let predicate_operand = predicate_operand.map(|predicate| match predicate {
+            let predicate_register = predicate_operand.map(|predicate| match predicate {
                 Operand::Register(register) => register,
                 operand => {
                     panic!("the predicate {operand:?} of a PTX instruction is not a register")
@@ -147,16 +146,21 @@ impl Program {
                         .strip_prefix('[')
                         .and_then(|token| token.strip_suffix(']'))
                     {
-                        Some(address) => {
-                            let (base, offset) = address.split_once('+').unwrap_or((address, "0"));
+                        Some(address_text) => {
+                            let (base_token, offset) =
+                                address_text.split_once('+').unwrap_or((address_text, "0"));
                             let offset = offset.parse().unwrap();
-                            match parse_operand(base) {
-                                Operand::Register(base) => Operand::Memory(base, offset),
+                            match parse_operand(base_token) {
+                                Operand::Register(base_register) => {
+                                    Operand::Memory(base_register, offset)
+                                }
                                 Operand::Immediate(value) => {
                                     Operand::Immediate(value.wrapping_add_signed(offset))
                                 }
                                 operand => {
-                                    panic!("invalid PTX address {address} with base {operand:?}")
+                                    panic!(
+                                        "invalid PTX address {address_text} with base {operand:?}"
+                                    )
                                 }
                             }
                         }
@@ -165,7 +169,7 @@ impl Program {
                 })
                 .collect();
             instructions.push(Instruction {
-                predicate_register: predicate_operand,
+                predicate_register,
                 opcode,
                 operands,
             });
@@ -184,9 +188,9 @@ impl Program {
         memory: &mut (impl VectorMemory + ?Sized),
     ) {
         let mut registers = vec![0; self.register_count];
-        for (stripe_index, block_index) in
-            (0..stripe_count).flat_map(|stripe| (0..block_count).map(move |block| (stripe, block)))
-        {
+        for (stripe_index, block_index) in (0..stripe_count).flat_map(|stripe_index| {
+            (0..block_count).map(move |block_index| (stripe_index, block_index))
+        }) {
             for thread_index in 0..THREADS_PER_BLOCK {
                 (
                     registers[BLOCK_INDEX_REGISTER],
@@ -205,27 +209,29 @@ impl Program {
         parameters: &[&[u8]; 2],
         memory: &mut (impl VectorMemory + ?Sized),
     ) {
-        let mut pc = 0;
+        let mut instruction_index = 0;
         while let Some(Instruction {
             predicate_register,
             opcode,
             operands,
-        }) = self.instructions.get(pc)
+        }) = self.instructions.get(instruction_index)
         {
-            pc += 1;
-            if predicate_register.is_some_and(|predicate| registers[predicate] == 0) {
+            instruction_index += 1;
+            if predicate_register.is_some_and(|register_index| registers[register_index] == 0) {
                 continue;
             }
             let operand_u64 = |operand_index: usize| match operands[operand_index] {
                 Operand::Register(register) => registers[register],
                 Operand::Immediate(value) => value,
-                Operand::Memory(base, offset) => registers[base].wrapping_add_signed(offset),
+                Operand::Memory(base_register, offset) => {
+                    registers[base_register].wrapping_add_signed(offset)
+                }
             };
             let operand_u32 = |operand_index: usize| operand_u64(operand_index) as u32;
             let result = match *opcode {
                 "ret" => return,
                 "bra" => {
-                    pc = operand_u64(0) as usize;
+                    instruction_index = operand_u64(0) as usize;
                     continue;
                 }
                 "mov.b64" | "mov.u64" | "mov.u32" | "mov.pred" | "cvt.u64.u32"
@@ -238,8 +244,9 @@ impl Program {
                 "shl.b32" => u64::from(operand_u32(1) << operand_u32(2)),
                 "shr.u32" => u64::from(operand_u32(1) >> operand_u32(2)),
                 "shf.l.wrap.b32" => {
-                    let combined = u64::from(operand_u32(2)) << 32 | u64::from(operand_u32(1));
-                    combined << (operand_u32(3) & 31) >> 32
+                    let concatenated_words =
+                        u64::from(operand_u32(2)) << 32 | u64::from(operand_u32(1));
+                    concatenated_words << (operand_u32(3) & 31) >> 32
                 }
                 "shl.b64" => operand_u64(1) << operand_u64(2),
                 "shr.u64" => operand_u64(1) >> operand_u64(2),
@@ -272,11 +279,14 @@ impl Program {
                 "ld.param.u64" => u64::from_le_bytes(read_parameter(parameters, operand_u64(1))),
                 "ld.global.cs.v4.u32" | "ld.global.v4.u32" => {
                     let vector = *memory.vector_at(operand_u64(4));
-                    for (destination, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
-                        let Operand::Register(destination) = *destination else {
-                            panic!("the destination {destination:?} of a PTX load is not a register")
+                    for (destination_operand, bytes) in operands.iter().zip(vector.chunks_exact(4))
+                    {
+                        let Operand::Register(destination_register) = *destination_operand else {
+                            panic!(
+                                "the destination {destination_operand:?} of a PTX load is not a register"
+                            )
                         };
-                        registers[destination] =
+                        registers[destination_register] =
                             u64::from(u32::from_le_bytes(bytes.try_into().unwrap()));
                     }
                     continue;
@@ -294,24 +304,24 @@ impl Program {
                     "the PTX interpreter does not implement the instruction {unknown_opcode}"
                 ),
             };
-            let Operand::Register(destination) = operands[0] else {
+            let Operand::Register(destination_register) = operands[0] else {
                 panic!(
                     "the destination of the PTX instruction {opcode} is not a register: {:?}",
                     operands[0]
                 )
             };
-            registers[destination] = result;
+            registers[destination_register] = result;
         }
         panic!("the PTX kernel ended without a `ret` instruction");
     }
 }
 
 /// Implements the PTX instruction `prmt`. Each of the four low nibbles of `selector` produces one
-/// byte of the result. The nibble's low three bits pick one of the eight bytes of `low` and `high`.
+/// byte of the result. The nibble's low three bits pick one of the eight bytes of `low_word` and `high_word`.
 /// If the nibble's top bit is set, the result byte is filled with the picked byte's sign bit
 /// instead.
-fn permute_bytes(low: u32, high: u32, selector: u32) -> u32 {
-    let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
+fn permute_bytes(low_word: u32, high_word: u32, selector: u32) -> u32 {
+    let bytes = (u64::from(high_word) << 32 | u64::from(low_word)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {
         let nibble = selector >> (4 * position);
         let byte = bytes[(nibble & 7) as usize];
@@ -348,11 +358,11 @@ impl VectorMemory for [StripeJob<HostSlot>] {
 
 /// A device that runs the bundled PTX in the interpreter.
 #[derive(Debug)]
-pub(super) struct PtxDevice([Program; Kernel::ALL.len()]);
+pub(super) struct PtxDevice([ParsedKernel; Kernel::ALL.len()]);
 
 impl PtxDevice {
     pub(super) fn new() -> Self {
-        Self(Kernel::ALL.map(|kernel| Program::parse(ERASURE_PTX, kernel.name())))
+        Self(Kernel::ALL.map(|kernel| ParsedKernel::parse(ERASURE_PTX, kernel.name())))
     }
 }
 
@@ -378,11 +388,11 @@ impl Device for PtxDevice {
     ) -> Result<(), DeviceError> {
         jobs.iter_mut()
             .for_each(|job| job.slot.set_output_range(&job.work, job.shard_bytes));
-        for (work, stripes) in group_by_work(jobs, |job_index, _| {
+        for (operation, stripes) in group_by_operation(jobs, |job_index, _| {
             (job_index as u64 + 1) * SLOT_ADDRESS_STRIDE
         }) {
-            let program = &self.0[work.kernel as usize];
-            let plan_parameter_bytes: Vec<u8> = work
+            let parsed_kernel = &self.0[operation.kernel as usize];
+            let coefficient_bytes: Vec<u8> = operation
                 .coefficient_words()
                 .iter()
                 .flat_map(|word| word.to_le_bytes())
@@ -393,9 +403,9 @@ impl Device for PtxDevice {
                 batch,
             } in split_into_launches(&stripes)
             {
-                program.run_grid(
+                parsed_kernel.run_grid(
                     (block_count, stripes),
-                    &[&batch.bytes(), &plan_parameter_bytes],
+                    &[&batch.bytes(), &coefficient_bytes],
                     jobs,
                 );
             }

@@ -12,7 +12,7 @@ use tenfour_erasure::{
     reconstruct_shortened,
 };
 
-use super::{Shards, data_shards, random_stripe};
+use super::{StripeShards, data_shards, random_stripe};
 use crate::codec::DeviceCodec;
 use crate::counters::OffloadCounters;
 use crate::device::{Device, DeviceError, StripeJob};
@@ -108,8 +108,8 @@ impl Device for FaultyDevice {
         self.launched_at = Instant::now();
         for job in jobs {
             match self.fault_switch.get() {
-                Fault::WrongBit => *job.slot.outputs_mut().last_mut().unwrap() ^= 1,
-                Fault::NoOutput => job.slot.outputs_mut().fill(0),
+                Fault::WrongBit => *job.slot.output_shards_mut().last_mut().unwrap() ^= 1,
+                Fault::NoOutput => job.slot.output_shards_mut().fill(0),
                 _ => {}
             }
         }
@@ -161,7 +161,7 @@ fn faulty_codec(
     ))
 }
 
-fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
+fn check_encode(codec: &dyn Codec, shards: &StripeShards) -> Result<(), CodecError> {
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut checksums = [const { BlockSums::new() }; 14];
     codec.encode(
@@ -179,24 +179,24 @@ fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     Ok(())
 }
 
-fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost_indices: &[usize]) {
+fn check_rebuild(codec: &dyn Codec, shards: &StripeShards, lost_indices: &[usize]) {
     let present_shards = std::array::from_fn(|shard_index| {
         (!lost_indices.contains(&shard_index)).then_some(&shards[shard_index][..])
     });
-    let mut buffers: Vec<Vec<u8>> = lost_indices
+    let mut rebuilt_shards: Vec<Vec<u8>> = lost_indices
         .iter()
         .map(|_| vec![0; shards[0].len()])
         .collect();
     let mut rebuild_buffers: Vec<(usize, &mut [u8])> = lost_indices
         .iter()
         .copied()
-        .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
+        .zip(rebuilt_shards.iter_mut().map(|buffer| &mut buffer[..]))
         .collect();
     codec
         .reconstruct(&present_shards, &mut rebuild_buffers)
         .unwrap();
     assert!(
-        buffers
+        rebuilt_shards
             .iter()
             .zip(lost_indices)
             .all(|(buffer, shard)| *buffer == shards[*shard])
@@ -242,7 +242,7 @@ fn healthy_device_is_used() {
     ] {
         check_rebuild(&codec, &shards, lost_indices);
     }
-    assert_eq!(codec.engine().failure(), None);
+    assert_eq!(codec.engine().disable_reason(), None);
     assert_eq!(
         (
             counter_value(&counters.stripes),
@@ -277,13 +277,13 @@ fn device_faults_are_invisible_to_callers() {
     ];
     let shards = random_stripe(20_480, 7);
     for (fault, expected_message) in faults {
-        for initial_successes in [0, 3] {
+        for stripes_before_fault in [0, 3] {
             let Some((codec, counters, fault_switch)) =
                 faulty_codec(Fault::None, Duration::from_millis(300))
             else {
                 return;
             };
-            for _ in 0..initial_successes {
+            for _ in 0..stripes_before_fault {
                 check_encode(&codec, &shards).unwrap();
             }
             fault_switch.set(fault);
@@ -292,7 +292,7 @@ fn device_faults_are_invisible_to_callers() {
                     scope.spawn(|| check_encode(&codec, &shards).unwrap());
                 }
             });
-            let failure_message = codec.engine().failure().unwrap().to_string();
+            let failure_message = codec.engine().disable_reason().unwrap().to_string();
             assert!(
                 failure_message.starts_with(expected_message),
                 "{fault:?}: {failure_message}"
@@ -306,7 +306,7 @@ fn device_faults_are_invisible_to_callers() {
             check_encode(&codec, &shards).unwrap();
             check_rebuild(&codec, &shards, &[0, 5]);
             assert!(
-                counter_value(&counters.stripes) <= initial_successes + 3,
+                counter_value(&counters.stripes) <= stripes_before_fault + 3,
                 "{fault:?}"
             );
             assert!(
@@ -350,7 +350,7 @@ fn stripes_are_batched_only_when_all_lanes_are_busy() {
         (engine.batch_count(), counter_value(&counters.stripes)),
         (lane_count + 1, SLOT_COUNT as u64)
     );
-    assert_eq!(engine.failure(), None);
+    assert_eq!(engine.disable_reason(), None);
 }
 
 #[test]
@@ -361,10 +361,10 @@ fn invalid_arguments_fail_as_on_the_cpu() {
     };
     let shards = random_stripe(128, 3);
     let mut parity = [[0; 128]; 4];
-    let mut truncated_shards = data_shards(&shards);
-    truncated_shards[7] = &truncated_shards[7][..64];
+    let mut unequal_data_shards = data_shards(&shards);
+    unequal_data_shards[7] = &unequal_data_shards[7][..64];
     let result = codec.encode(
-        &truncated_shards,
+        &unequal_data_shards,
         &mut parity.each_mut().map(|shard| &mut shard[..]),
         None,
     );
@@ -376,7 +376,8 @@ fn invalid_arguments_fail_as_on_the_cpu() {
             found_bytes: 64
         })
     );
-    let present_shards = std::array::from_fn(|shard| (shard != 4).then_some(&shards[shard][..]));
+    let present_shards =
+        std::array::from_fn(|shard_index| (shard_index != 4).then_some(&shards[shard_index][..]));
     let mut buffers = [[0; 128]; 2];
     let [first_buffer, second_buffer] = &mut buffers;
     let mut reconstruct_two = |first_index: usize, second_index: usize| {
@@ -407,14 +408,18 @@ fn invalid_arguments_fail_as_on_the_cpu() {
     assert_eq!(codec.reconstruct(&present_shards, &mut []), Ok(()));
     let oversized_shards = random_stripe((1 << 20) + 64, 4);
     let mut buffer = vec![0; (1 << 20) + 64];
-    let present_shards =
-        std::array::from_fn(|shard| (shard != 4).then_some(&oversized_shards[shard][..]));
+    let present_shards = std::array::from_fn(|shard_index| {
+        (shard_index != 4).then_some(&oversized_shards[shard_index][..])
+    });
     codec
         .reconstruct(&present_shards, &mut [(4, &mut buffer)])
         .unwrap();
     assert!(buffer == oversized_shards[4]);
     assert_eq!(
-        (counter_value(&counters.stripes), codec.engine().failure()),
+        (
+            counter_value(&counters.stripes),
+            codec.engine().disable_reason()
+        ),
         (0, None)
     );
 }
@@ -529,7 +534,10 @@ fn stripe_in_flight_survives_sigstop() {
         );
     });
     assert_eq!(
-        (codec.engine().failure(), counter_value(&counters.stripes)),
+        (
+            codec.engine().disable_reason(),
+            counter_value(&counters.stripes)
+        ),
         (None, 1)
     );
 }
@@ -566,12 +574,15 @@ fn cpu_and_device_are_both_measured() {
             && cost.cpu > Duration::ZERO
             && cost.device > Duration::ZERO)
     );
-    assert!(counter_value(&counters.stripes) >= 50 && codec.engine().failure().is_none());
-    let mut buffers = vec![vec![1; measure::MEASURED_STRIPE_BYTES_MAX]; 2];
-    let mut buffers: Vec<&mut [u8]> = buffers.iter_mut().map(|memory| &mut memory[..]).collect();
+    assert!(counter_value(&counters.stripes) >= 50 && codec.engine().disable_reason().is_none());
+    let mut stripe_buffers = vec![vec![1; measure::MEASURED_STRIPE_BYTES_MAX]; 2];
+    let mut stripe_slices: Vec<&mut [u8]> = stripe_buffers
+        .iter_mut()
+        .map(|memory| &mut memory[..])
+        .collect();
     let gb_per_s = measure::measure_encode_throughput(
         &codec,
-        &mut buffers,
+        &mut stripe_slices,
         4096,
         true,
         Duration::from_millis(5),
@@ -589,13 +600,26 @@ fn device_encodes_and_rebuilds_every_shape() {
     for shape in Shape::all() {
         let [device_parity, cpu_parity] = [&codec as &dyn Codec, &*best_codec()].map(|codec| {
             let mut parity = [[0; 256]; 4];
-            let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-            encode_shortened(codec, shape, &data_shards(&shards), &mut outputs, None).unwrap();
+            let mut parity_slices = parity.each_mut().map(|shard| &mut shard[..]);
+            encode_shortened(
+                codec,
+                shape,
+                &data_shards(&shards),
+                &mut parity_slices,
+                None,
+            )
+            .unwrap();
             parity
         });
-        assert_eq!(device_parity, cpu_parity, "the device and the CPU computed different parity for shape {shape}");
-        let mut present_shards =
-            std::array::from_fn(|shard| (1..10).contains(&shard).then(|| &shards[shard][..]));
+        assert_eq!(
+            device_parity, cpu_parity,
+            "the device and the CPU computed different parity for shape {shape}"
+        );
+        let mut present_shards = std::array::from_fn(|shard_index| {
+            (1..10)
+                .contains(&shard_index)
+                .then(|| &shards[shard_index][..])
+        });
         present_shards[12] = Some(&device_parity[2][..]);
         let mut rebuilt_shard = [0; 256];
         reconstruct_shortened(
@@ -605,7 +629,11 @@ fn device_encodes_and_rebuilds_every_shape() {
             &mut [(0, &mut rebuilt_shard[..])],
         )
         .unwrap();
-        assert_eq!(rebuilt_shard[..], shards[0], "the device rebuilt shard 0 incorrectly for shape {shape}");
+        assert_eq!(
+            rebuilt_shard[..],
+            shards[0],
+            "the device rebuilt shard 0 incorrectly for shape {shape}"
+        );
     }
     assert_eq!(counters.stripes.load(Ordering::Relaxed), 20);
 }

@@ -145,12 +145,12 @@ mod with_configured_mock_driver {
         }
         let data = [const { [7; 64] }; 10];
         let mut parity_by_codec = [const { [[0; 64]; 4] }; 2];
-        for (codec, parity_by_codec) in [codec, best_codec()].iter().zip(&mut parity_by_codec) {
-            let mut parity_by_codec = parity_by_codec.each_mut().map(|shard| &mut shard[..]);
+        for (codec, parity) in [codec, best_codec()].iter().zip(&mut parity_by_codec) {
+            let mut parity_slices = parity.each_mut().map(|shard| &mut shard[..]);
             codec
                 .encode(
                     &data.each_ref().map(|shard| &shard[..]),
-                    &mut parity_by_codec,
+                    &mut parity_slices,
                     None,
                 )
                 .unwrap();
@@ -217,10 +217,10 @@ fn run_tests_with_mock(
 
 #[test]
 fn runs_against_mock_driver() {
-    let Some(dir) = compile_mock_driver() else {
+    let Some(driver_dir) = compile_mock_driver() else {
         return;
     };
-    let release_marker_file = dir.path().join("released");
+    let release_marker_file = driver_dir.path().join("released");
     for (test_filter, env_var, expected_pass_count) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         (
@@ -252,7 +252,7 @@ fn runs_against_mock_driver() {
             1,
         ),
     ] {
-        let output = run_tests_with_mock(dir.path(), test_filter, env_var);
+        let output = run_tests_with_mock(driver_dir.path(), test_filter, env_var);
         let stdout = String::from_utf8_lossy(&output.stdout);
         let all_passed = output.status.success()
             && stdout.contains(&format!("{expected_pass_count} passed; 0 failed"));

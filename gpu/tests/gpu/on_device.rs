@@ -28,7 +28,7 @@ fn random_stripe(shard_bytes: usize, seed: u64) -> StripeShards {
     let mut shards: StripeShards = std::array::from_fn(|_| vec![0; shard_bytes]);
     let (data, parity) = shards.split_at_mut(10);
     data.iter_mut().for_each(|shard| rng.fill_bytes(shard));
-    let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
+    let data: [&[u8]; 10] = std::array::from_fn(|shard_index| &data[shard_index][..]);
     let mut parity = parity.iter_mut().map(|shard| &mut shard[..]);
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| parity.next().unwrap());
     codec_by_name("reed-solomon-erasure")
@@ -39,7 +39,7 @@ fn random_stripe(shard_bytes: usize, seed: u64) -> StripeShards {
 }
 
 fn check_encode(gpu: &Gpu, shards: &StripeShards) {
-    let data: [&[u8]; 10] = std::array::from_fn(|shard| &shards[shard][..]);
+    let data: [&[u8]; 10] = std::array::from_fn(|shard_index| &shards[shard_index][..]);
     let mut computed_parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut checksums = [const { BlockSums::new() }; 14];
     gpu.codec()
@@ -67,7 +67,7 @@ fn check_encode(gpu: &Gpu, shards: &StripeShards) {
 pub fn encodes_many_lengths_from_many_threads() {
     let gpu = open_gpu();
     let shard_lengths: Vec<usize> = (1..=70)
-        .map(|cache_lines| cache_lines * 64)
+        .map(|cache_line_count| cache_line_count * 64)
         .chain([4160, 16384, 16448, 65536 + 64, 1 << 18, 1 << 20])
         .collect();
     std::thread::scope(|scope| {
@@ -94,22 +94,22 @@ pub fn rebuilds_every_loss_pattern() {
     let shards = random_stripe(4096 + 64, 1);
     for lost_mask in (1..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
         let lost_shard_indices: Vec<usize> = (0..14)
-            .filter(|shard| lost_mask >> shard & 1 == 1)
+            .filter(|shard_index| lost_mask >> shard_index & 1 == 1)
             .collect();
-        let present_shards = std::array::from_fn(|shard| {
-            (!lost_shard_indices.contains(&shard)).then_some(&shards[shard][..])
+        let present_shards = std::array::from_fn(|shard_index| {
+            (!lost_shard_indices.contains(&shard_index)).then_some(&shards[shard_index][..])
         });
         let mut rebuilt_shards: Vec<Vec<u8>> = lost_shard_indices
             .iter()
             .map(|_| vec![0; shards[0].len()])
             .collect();
-        let mut outputs: Vec<(usize, &mut [u8])> = lost_shard_indices
+        let mut rebuild_buffers: Vec<(usize, &mut [u8])> = lost_shard_indices
             .iter()
             .copied()
             .zip(rebuilt_shards.iter_mut().map(|buffer| &mut buffer[..]))
             .collect();
         gpu.codec()
-            .reconstruct(&present_shards, &mut outputs)
+            .reconstruct(&present_shards, &mut rebuild_buffers)
             .unwrap();
         assert!(
             rebuilt_shards
@@ -132,8 +132,9 @@ pub fn registered_memory_is_read_without_staging() {
     gpu.register(host_memory.clone(), start_address, 15 << 20)
         .unwrap();
     let start_offset = start_address - host_memory.as_ptr().addr();
-    let data: [&[u8]; 10] =
-        std::array::from_fn(|shard| &host_memory[start_offset + shard * 65536..][..65536]);
+    let data: [&[u8]; 10] = std::array::from_fn(|shard_index| {
+        &host_memory[start_offset + shard_index * 65536..][..65536]
+    });
     let mut parity = [const { [0; 65536] }; 4];
     gpu.codec()
         .encode(
@@ -168,7 +169,7 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
         for stripe in bytes.chunks_exact_mut(14 << 16) {
             lost_shard_indices
                 .iter()
-                .for_each(|shard| stripe[shard << 16..][..1 << 16].fill(0));
+                .for_each(|shard_index| stripe[shard_index << 16..][..1 << 16].fill(0));
         }
         bytes
     };
@@ -187,7 +188,8 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
         device_memory
             .write(&with_shards_zeroed(lost_shard_indices))
             .unwrap();
-        let is_present = std::array::from_fn(|shard| !lost_shard_indices.contains(&shard));
+        let is_present =
+            std::array::from_fn(|shard_index| !lost_shard_indices.contains(&shard_index));
         assert!(
             device_memory
                 .rebuild(stripes.len(), 1 << 16, is_present, lost_shard_indices)

@@ -1,7 +1,7 @@
 //! Client for key services that implement the JSON API of AWS KMS.
 
 use super::super::KeyError;
-use super::client::{Client, ServiceRequest, ServiceResponse};
+use super::client::{KeyServiceClient, ServiceRequest, ServiceResponse};
 use super::secret_file::SecretFile;
 use super::{GeneratedKey, decode_base64, parse_key};
 use base64::Engine as _;
@@ -57,7 +57,7 @@ impl AwsKms {
     /// (encrypted) with the KMS key `key_id`.
     pub async fn generate_data_key(
         &self,
-        client: &Client,
+        client: &KeyServiceClient,
         key_id: &str,
         encryption_context: Option<&str>,
     ) -> Result<GeneratedKey, KeyError> {
@@ -79,7 +79,7 @@ impl AwsKms {
     /// identifies the KMS key that encrypted it.
     pub async fn decrypt(
         &self,
-        client: &Client,
+        client: &KeyServiceClient,
         key_id: &str,
         wrapped_key: &[u8],
         encryption_context: Option<&str>,
@@ -94,11 +94,11 @@ impl AwsKms {
 
     async fn send_signed_request(
         &self,
-        client: &Client,
+        client: &KeyServiceClient,
         operation: &str,
         body: &Value,
     ) -> Result<ServiceResponse, KeyError> {
-        let credentials_text = self.credentials_file.text().await?;
+        let credentials_text = self.credentials_file.cached_text().await?;
         let credentials = Credentials::parse(&credentials_text, self.profile.as_deref())
             .map_err(|error| KeyError::Unavailable(error.to_string()))?;
         let body = body.to_string();
@@ -233,9 +233,7 @@ fn parse_encryption_context(
     };
     encryption_context.map_or_else(
         || Ok(BTreeMap::new()),
-        |encryption_context| {
-            serde_json::from_str(encryption_context).map_err(invalid_context_error)
-        },
+        |json| serde_json::from_str(json).map_err(invalid_context_error),
     )
 }
 
@@ -289,12 +287,12 @@ mod tests {
         );
         let aws_format_text = "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = \
              t\nregion = x\n";
-        let aws_format_text = Credentials::parse(aws_format_text, None).unwrap();
+        let aws_format_credentials = Credentials::parse(aws_format_text, None).unwrap();
         assert_eq!(
             (
-                aws_format_text.access_key,
-                aws_format_text.secret_key,
-                aws_format_text.session_token
+                aws_format_credentials.access_key,
+                aws_format_credentials.secret_key,
+                aws_format_credentials.session_token
             ),
             ("AK", "s", Some("t"))
         );

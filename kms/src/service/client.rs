@@ -48,9 +48,9 @@ enum AttemptError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("failed to read the key service's response: {0}")]
-    Body(Box<dyn std::error::Error + Send + Sync>),
+    ReadBody(Box<dyn std::error::Error + Send + Sync>),
     #[error("the key service responded with {0}")]
-    Status(StatusCode),
+    RetryableStatus(StatusCode),
 }
 
 /// A request to a key service. It may be sent more than once.
@@ -69,7 +69,7 @@ pub struct ServiceResponse {
 }
 
 /// A client for one key service.
-pub struct Client {
+pub struct KeyServiceClient {
     base_url: String,
     http_client: HttpClient,
     attempt_timeout: Duration,
@@ -79,7 +79,7 @@ pub struct Client {
     last_failure: Mutex<Option<(Instant, String)>>,
 }
 
-impl Client {
+impl KeyServiceClient {
     /// Creates a client that trusts the certificates in `ca_file`, or the system's certificates if
     /// `ca_file` is `None`.
     pub fn new(
@@ -166,9 +166,9 @@ impl Client {
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
             .collect()
             .await;
-        let body = Zeroizing::new(body.map_err(AttemptError::Body)?.to_bytes().to_vec());
+        let body = Zeroizing::new(body.map_err(AttemptError::ReadBody)?.to_bytes().to_vec());
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(AttemptError::Status(status));
+            return Err(AttemptError::RetryableStatus(status));
         }
         Ok(ServiceResponse { status, body })
     }

@@ -24,8 +24,8 @@ use crate::KeyError;
 use aws::AwsKms;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use client::Client;
 pub use client::ClientError;
+use client::KeyServiceClient;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -66,7 +66,7 @@ pub enum ServiceApiConfig {
     /// The transit engine of HashiCorp Vault or OpenBao.
     Vault {
         /// The engine's mount path, such as `transit`.
-        mount: String,
+        mount_path: String,
         /// The Vault namespace, if any.
         namespace: Option<String>,
         /// File that contains the Vault token.
@@ -121,7 +121,7 @@ struct KeyService {
     key_names: Vec<String>,
     default_key: Option<String>,
     api: ServiceApi,
-    client: Client,
+    client: KeyServiceClient,
     /// Plaintext of generated keys, looked up by their wrapped form and associated data.
     unwrapped_keys: TtlCache<DataKey>,
     /// Generated keys that objects with `BucketKeyEnabled` share, looked up by key id and
@@ -148,10 +148,10 @@ impl KeyServices {
             if config.keys.is_empty() {
                 return Err(ServiceConfigError::NoKeys(config.url.clone()));
             }
-            let is_already_listed = |key: &&String| {
+            let is_already_listed = |key_name: &&String| {
                 services
                     .iter()
-                    .any(|service| service.key_names.contains(key))
+                    .any(|service| service.key_names.contains(key_name))
             };
             if let Some(duplicate_key) = config.keys.iter().find(is_already_listed) {
                 return Err(ServiceConfigError::DuplicateKey(duplicate_key.clone()));
@@ -180,18 +180,18 @@ impl KeyServices {
         key_id: &'a str,
     ) -> Option<ServiceKey<'a>> {
         let find_in_service = |service: &'a KeyService| {
-            let key = service
+            let listed_name = service
                 .key_names
                 .iter()
                 .find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == key_id));
-            key.map(|id| ServiceKey { id, service })
+            listed_name.map(|id| ServiceKey { id, service })
         };
         self.0.iter().find_map(find_in_service)
     }
 
     /// Finds the service whose `keys` include the wildcard entry, and returns a reference to the
     /// named key in that service.
-    pub fn find_wildcard<'a>(
+    pub fn find_key_via_wildcard<'a>(
         &'a self,
         key_name: &'a str,
         key_id: &'a str,
@@ -260,11 +260,11 @@ impl KeyService {
     fn new(config: &ServiceConfig) -> Result<Self, ServiceConfigError> {
         let api = match &config.api {
             ServiceApiConfig::Vault {
-                mount,
+                mount_path,
                 namespace,
                 token_file,
             } => {
-                let vault = VaultTransit::new(mount, namespace.as_deref(), token_file);
+                let vault = VaultTransit::new(mount_path, namespace.as_deref(), token_file);
                 ServiceApi::Vault(vault.ok_or_else(|| {
                     ServiceConfigError::InvalidMountOrNamespace(config.url.clone())
                 })?)
@@ -279,7 +279,7 @@ impl KeyService {
             key_names: config.keys.clone(),
             default_key: config.default_key.clone(),
             api,
-            client: Client::new(&config.url, config.ca_file.as_deref(), config.timeout)?,
+            client: KeyServiceClient::new(&config.url, config.ca_file.as_deref(), config.timeout)?,
             unwrapped_keys: TtlCache::new(config.cache_ttl.scaled()),
             bucket_keys: TtlCache::new(config.cache_ttl.scaled()),
         })
@@ -290,7 +290,7 @@ impl ServiceKey<'_> {
     /// Wraps a data key with a key that the service generates. Returns the wrapped data key
     /// followed by the wrapped generated key. If `is_bucket_key_enabled` is set, reuses a cached
     /// generated key that has the same associated data.
-    pub async fn wrap(
+    pub async fn wrap_data_key(
         &self,
         data_key: &DataKey,
         associated_data: &[u8],
@@ -307,27 +307,28 @@ impl ServiceKey<'_> {
                 let generated_key = self
                     .request_generated_key(associated_data, encryption_context)
                     .await?;
-                self.service.unwrapped_keys.put(
+                self.service.unwrapped_keys.insert(
                     digest_of_parts(&[&generated_key.wrapped_key, associated_data]),
                     generated_key.plaintext_key.clone(),
                 );
                 if is_bucket_key_enabled {
                     self.service
                         .bucket_keys
-                        .put(bucket_key_digest, generated_key.clone());
+                        .insert(bucket_key_digest, generated_key.clone());
                 }
                 generated_key
             }
         };
         Ok([
-            WrappingKey::from_data_key(generated_key.plaintext_key).wrap(data_key, associated_data),
+            WrappingKey::from_data_key(generated_key.plaintext_key)
+                .wrap_key(data_key, associated_data),
             generated_key.wrapped_key,
         ]
         .concat())
     }
 
-    /// Unwraps a data key from the `payload` that `wrap` returned.
-    pub async fn unwrap(
+    /// Unwraps a data key from the `payload` that `wrap_data_key` returned.
+    pub async fn unwrap_data_key(
         &self,
         payload: &[u8],
         associated_data: &[u8],
@@ -338,9 +339,9 @@ impl ServiceKey<'_> {
             .ok_or(KeyError::Damaged)?;
         let wrapped_key_digest = digest_of_parts(&[wrapped_generated_key, associated_data]);
         let generated_key = match self.service.unwrapped_keys.get(&wrapped_key_digest) {
-            Some(key) => key,
+            Some(generated_key) => generated_key,
             None => {
-                let key = self
+                let generated_key = self
                     .unwrap_generated_key(
                         wrapped_generated_key,
                         associated_data,
@@ -349,12 +350,12 @@ impl ServiceKey<'_> {
                     .await?;
                 self.service
                     .unwrapped_keys
-                    .put(wrapped_key_digest, key.clone());
-                key
+                    .insert(wrapped_key_digest, generated_key.clone());
+                generated_key
             }
         };
         WrappingKey::from_data_key(generated_key)
-            .unwrap(wrapped_data_key, associated_data)
+            .unwrap_key(wrapped_data_key, associated_data)
             .map_err(|_| KeyError::Damaged)
     }
 

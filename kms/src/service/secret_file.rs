@@ -19,7 +19,7 @@ pub type SecretText = Arc<Zeroizing<String>>;
 /// A secret file and its cached contents.
 pub struct SecretFile {
     path: PathBuf,
-    cache: Mutex<Option<(Instant, SecretText)>>,
+    cached_text: Mutex<Option<(Instant, SecretText)>>,
 }
 
 impl SecretFile {
@@ -27,13 +27,13 @@ impl SecretFile {
     pub fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
-            cache: Mutex::default(),
+            cached_text: Mutex::default(),
         }
     }
 
     /// Returns the file's contents, which may be up to `RELOAD_INTERVAL` old.
-    pub async fn text(&self) -> Result<SecretText, KeyError> {
-        let cache_entry = self.cache.lock().clone();
+    pub async fn cached_text(&self) -> Result<SecretText, KeyError> {
+        let cache_entry = self.cached_text.lock().clone();
         match cache_entry {
             Some((read_at, text)) if read_at.elapsed() < RELOAD_INTERVAL => Ok(text),
             _ => self.read_and_cache().await,
@@ -69,7 +69,7 @@ impl SecretFile {
             Err(error) => return Err(KeyError::Unavailable(error.to_string())),
         };
         let text = Arc::new(text);
-        *self.cache.lock() = Some((Instant::now(), text.clone()));
+        *self.cached_text.lock() = Some((Instant::now(), text.clone()));
         Ok(text)
     }
 }

@@ -43,14 +43,14 @@ struct MockKeyService {
 }
 
 impl MockKeyService {
-    fn new(token: &str) -> Arc<Self> {
-        let (wrapping_key, token) = (
+    fn new(vault_token: &str) -> Arc<Self> {
+        let (wrapping_key, valid_vault_token) = (
             WrappingKey::from_data_key(DataKey::random()),
-            Mutex::new(Some(token.to_owned())),
+            Mutex::new(Some(vault_token.to_owned())),
         );
         Arc::new(Self {
             wrapping_key,
-            valid_vault_token: token,
+            valid_vault_token,
             received_requests: Mutex::default(),
         })
     }
@@ -102,18 +102,22 @@ impl MockKeyService {
     }
 
     /// Generates a data key. Returns its Base64-encoded plaintext and its wrapped form.
-    fn generate_and_wrap_key(&self, context: &str) -> (String, Vec<u8>) {
+    fn generate_and_wrap_key(&self, encryption_context: &str) -> (String, Vec<u8>) {
         let key = DataKey::random();
         (
             STANDARD.encode(key.bytes()),
-            self.wrapping_key.wrap(&key, context.as_bytes()),
+            self.wrapping_key
+                .wrap_key(&key, encryption_context.as_bytes()),
         )
     }
 
-    fn unwrap_key(&self, wrapped_key: &str, context: &str) -> Option<String> {
+    fn unwrap_key(&self, wrapped_key_base64: &str, encryption_context: &str) -> Option<String> {
         let key = self
             .wrapping_key
-            .unwrap(&STANDARD.decode(wrapped_key).ok()?, context.as_bytes())
+            .unwrap_key(
+                &STANDARD.decode(wrapped_key_base64).ok()?,
+                encryption_context.as_bytes(),
+            )
             .ok()?;
         Some(STANDARD.encode(key.bytes()))
     }
@@ -128,10 +132,10 @@ impl MockKeyService {
             }
             Some(_) => {}
         }
-        let context = body["context"].as_str().unwrap();
+        let encryption_context = body["context"].as_str().unwrap();
         let data = match path.strip_prefix("/v1/transit/") {
             Some("datakey/plaintext/orders") => {
-                let (plaintext, wrapped_key) = self.generate_and_wrap_key(context);
+                let (plaintext, wrapped_key) = self.generate_and_wrap_key(encryption_context);
                 json!({ "plaintext": plaintext, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped_key)) })
             }
             Some("decrypt/orders") => {
@@ -140,7 +144,7 @@ impl MockKeyService {
                     .unwrap()
                     .strip_prefix("vault:v1:")
                     .unwrap();
-                match self.unwrap_key(wrapped_key, context) {
+                match self.unwrap_key(wrapped_key, encryption_context) {
                     Some(plaintext) => json!({ "plaintext": plaintext }),
                     None => {
                         return error_response(
@@ -177,20 +181,23 @@ impl MockKeyService {
                 json!({ "__type": error_type, "message": "no", "Message": "no" }),
             )
         };
-        let context = body["EncryptionContext"].to_string();
+        let encryption_context = body["EncryptionContext"].to_string();
         let response = match (operation, body["KeyId"].as_str()) {
             (_, Some("disabled")) => return error_response("DisabledException"),
             (_, Some("foreign")) => return error_response("AccessDeniedException"),
             (_, Some("missing")) => return error_response("com.amazonaws.kms#NotFoundException"),
             ("GenerateDataKey", Some(_)) => {
-                let (plaintext, wrapped_key) = self.generate_and_wrap_key(&context);
+                let (plaintext, wrapped_key) = self.generate_and_wrap_key(&encryption_context);
                 json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped_key) })
             }
             (_, Some(_)) => {
                 panic!("Decrypt must not name a key, since an alias may have been reassigned")
             }
             (_, None) => {
-                match self.unwrap_key(body["CiphertextBlob"].as_str().unwrap(), &context) {
+                match self.unwrap_key(
+                    body["CiphertextBlob"].as_str().unwrap(),
+                    &encryption_context,
+                ) {
                     Some(plaintext) => json!({ "Plaintext": plaintext }),
                     None => return error_response("InvalidCiphertextException"),
                 }
@@ -202,7 +209,7 @@ impl MockKeyService {
 
 fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
     let api = ServiceApiConfig::Vault {
-        mount: "transit".into(),
+        mount_path: "transit".into(),
         namespace: None,
         token_file: token_file.to_owned(),
     };
@@ -226,14 +233,14 @@ fn new_key_manager(config: &ServiceConfig) -> KeyManager {
     }
 }
 
-fn kms_request(
+fn sse_kms_request(
     key_id: &str,
-    context: Option<&str>,
+    encryption_context: Option<&str>,
     is_bucket_key_enabled: bool,
 ) -> EncryptionRequest {
     EncryptionRequest::SseKms {
         key_id: Some(key_id.to_owned()),
-        encryption_context: context.map(str::to_owned),
+        encryption_context: encryption_context.map(str::to_owned),
         is_bucket_key_enabled,
     }
 }
@@ -272,15 +279,15 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         &write_secret_file(dir.path(), "t1\n"),
     );
     let key_manager = new_key_manager(&config);
-    let (key, encryption) = generate_key(
+    let (data_key, encryption) = generate_key(
         &key_manager,
-        &kms_request("orders", Some("{\"a\":\"b\"}"), false),
+        &sse_kms_request("orders", Some("{\"a\":\"b\"}"), false),
     )
     .await
     .unwrap();
     assert_eq!(
         unwrap_data_key(&key_manager, &encryption).await.unwrap(),
-        key
+        data_key
     );
     assert_eq!(
         mock_service.received_requests.lock().len(),
@@ -293,7 +300,7 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
             unwrap_data_key(&other_key_manager, &encryption)
                 .await
                 .unwrap(),
-            key
+            data_key
         );
     }
     assert_eq!(
@@ -312,7 +319,7 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
         Err(KeyError::Damaged)
     );
     assert_eq!(
-        generate_key(&key_manager, &kms_request("none", None, false)).await,
+        generate_key(&key_manager, &sse_kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
     let unlisted_key_encryption = Encryption {
@@ -335,8 +342,8 @@ async fn bucket_key_needs_one_request_for_many_objects() {
         &mock_service.start_server().await,
         &write_secret_file(dir.path(), "t"),
     ));
-    let bucket_key_request = kms_request("orders", None, true);
-    let (first_object, second_object) = (
+    let bucket_key_request = sse_kms_request("orders", None, true);
+    let (first_key_and_encryption, second_key_and_encryption) = (
         generate_key(&key_manager, &bucket_key_request)
             .await
             .unwrap(),
@@ -345,14 +352,14 @@ async fn bucket_key_needs_one_request_for_many_objects() {
             .unwrap(),
     );
     assert_ne!(
-        first_object.0, second_object.0,
+        first_key_and_encryption.0, second_key_and_encryption.0,
         "each object should have its own data key"
     );
     assert_eq!(mock_service.received_requests.lock().len(), 1);
-    generate_key(&key_manager, &kms_request("orders", None, false))
+    generate_key(&key_manager, &sse_kms_request("orders", None, false))
         .await
         .unwrap();
-    generate_key(&key_manager, &kms_request("orders", None, false))
+    generate_key(&key_manager, &sse_kms_request("orders", None, false))
         .await
         .unwrap();
     assert_eq!(mock_service.received_requests.lock().len(), 3);
@@ -366,8 +373,8 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
         &mock_service.start_server().await,
         &token_file,
     ));
-    let request = kms_request("orders", None, false);
-    let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
+    let request = sse_kms_request("orders", None, false);
+    let (data_key, encryption) = generate_key(&key_manager, &request).await.unwrap();
     *mock_service.valid_vault_token.lock() = Some("t2".into());
     let error_text = generate_key(&key_manager, &request)
         .await
@@ -381,7 +388,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     generate_key(&key_manager, &request).await.unwrap();
 
     *mock_service.valid_vault_token.lock() = None;
-    let requests_before_outage = mock_service.received_requests.lock().len();
+    let request_count_before_outage = mock_service.received_requests.lock().len();
     let error = generate_key(&key_manager, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
@@ -389,7 +396,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     );
     assert_eq!(
         mock_service.received_requests.lock().len(),
-        requests_before_outage + 3
+        request_count_before_outage + 3
     );
     assert_eq!(
         generate_key(&key_manager, &request).await.unwrap_err(),
@@ -397,12 +404,12 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     );
     assert_eq!(
         mock_service.received_requests.lock().len(),
-        requests_before_outage + 3,
+        request_count_before_outage + 3,
         "no request should be sent during the cooldown"
     );
     assert_eq!(
         unwrap_data_key(&key_manager, &encryption).await.unwrap(),
-        key,
+        data_key,
         "a cached key should not need the service"
     );
     *mock_service.valid_vault_token.lock() = Some("t2".into());
@@ -423,7 +430,7 @@ async fn unresponsive_service_times_out() {
     };
     let error = generate_key(
         &new_key_manager(&config),
-        &kms_request("orders", None, false),
+        &sse_kms_request("orders", None, false),
     )
     .await
     .unwrap_err();
@@ -446,9 +453,9 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
     };
     let key_manager = new_key_manager(&config);
     let arn = "arn:aws:kms:eu-test-1:111122223333:key/1234";
-    let (key, encryption) = generate_key(
+    let (data_key, encryption) = generate_key(
         &key_manager,
-        &kms_request(arn, Some("{\"a\":\"b\"}"), false),
+        &sse_kms_request(arn, Some("{\"a\":\"b\"}"), false),
     )
     .await
     .unwrap();
@@ -457,14 +464,14 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
         unwrap_data_key(&new_key_manager(&config), &encryption)
             .await
             .unwrap(),
-        key
+        data_key
     );
     assert_eq!(
         *mock_service.received_requests.lock(),
         ["GenerateDataKey", "Decrypt"]
     );
     let generation_error = async |key_id: &str| {
-        generate_key(&key_manager, &kms_request(key_id, None, false))
+        generate_key(&key_manager, &sse_kms_request(key_id, None, false))
             .await
             .unwrap_err()
     };
@@ -481,7 +488,7 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
         KeyError::NoSuchKey("missing".into())
     );
     assert!(matches!(
-        generate_key(&key_manager, &kms_request(arn, Some("[]"), false)).await,
+        generate_key(&key_manager, &sse_kms_request(arn, Some("[]"), false)).await,
         Err(KeyError::Rejected(_))
     ));
 }
@@ -506,13 +513,13 @@ async fn default_key_is_used_when_none_is_named() {
             is_bucket_key_enabled: true,
         },
     ] {
-        let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
+        let (data_key, encryption) = generate_key(&key_manager, &request).await.unwrap();
         assert_eq!(
             (
                 encryption.key_id.as_str(),
                 unwrap_data_key(&key_manager, &encryption).await.unwrap()
             ),
-            ("orders", key)
+            ("orders", data_key)
         );
     }
     assert_eq!(
@@ -549,7 +556,7 @@ async fn service_certificate_is_verified() {
     let config_without_ca = vault_config(&url, &write_secret_file(dir.path(), "t"));
     let error_text = generate_key(
         &new_key_manager(&config_without_ca),
-        &kms_request("orders", None, false),
+        &sse_kms_request("orders", None, false),
     )
     .await
     .unwrap_err()
@@ -563,7 +570,7 @@ async fn service_certificate_is_verified() {
     };
     generate_key(
         &new_key_manager(&config_with_ca),
-        &kms_request("orders", None, false),
+        &sse_kms_request("orders", None, false),
     )
     .await
     .unwrap();
@@ -611,7 +618,7 @@ async fn works_with_real_vault() {
     );
     let url = format!("http://127.0.0.1:{port}");
     let token_file = write_secret_file(dir.path(), "root");
-    let client = client::Client::new(&url, None, Duration::from_secs(10)).unwrap();
+    let client = client::KeyServiceClient::new(&url, None, Duration::from_secs(10)).unwrap();
     let post_to_vault = async |path: &str, body: Value| {
         let mut headers = hyper::HeaderMap::new();
         headers.insert("x-vault-token", "root".parse().unwrap());
@@ -635,14 +642,14 @@ async fn works_with_real_vault() {
 
     let config = vault_config(&url, &token_file);
     let key_manager = new_key_manager(&config);
-    let request = kms_request("orders", Some("{\"a\":\"b\"}"), false);
-    let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
+    let request = sse_kms_request("orders", Some("{\"a\":\"b\"}"), false);
+    let (data_key, encryption) = generate_key(&key_manager, &request).await.unwrap();
     post_to_vault("transit/keys/orders/rotate", json!({})).await;
     assert_eq!(
         unwrap_data_key(&new_key_manager(&config), &encryption)
             .await
             .unwrap(),
-        key
+        data_key
     );
     let encryption_without_context = Encryption {
         context: None,
@@ -653,7 +660,7 @@ async fn works_with_real_vault() {
         Err(KeyError::Damaged)
     );
     assert_eq!(
-        generate_key(&key_manager, &kms_request("none", None, false)).await,
+        generate_key(&key_manager, &sse_kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
     post_to_vault(
@@ -665,9 +672,9 @@ async fn works_with_real_vault() {
         unwrap_data_key(&new_key_manager(&config), &encryption).await,
         Err(KeyError::Disabled("orders".into()))
     );
-    let results = KeyServices::new(&[config]).unwrap().self_test().await;
+    let self_test_results = KeyServices::new(&[config]).unwrap().self_test().await;
     assert_eq!(
-        results
+        self_test_results
             .iter()
             .map(|(_, result)| result.is_ok())
             .collect::<Vec<_>>(),

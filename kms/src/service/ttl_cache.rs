@@ -36,7 +36,7 @@ impl<V: Clone> TtlCache<V> {
 
     /// Inserts an entry. If the cache is full, first evicts the expired entries. If it is still
     /// full, evicts an arbitrary entry.
-    pub fn put(&self, entry_digest: EntryDigest, value: V) {
+    pub fn insert(&self, entry_digest: EntryDigest, value: V) {
         if self.ttl.is_zero() {
             return;
         }
@@ -82,7 +82,7 @@ mod tests {
     fn entries_expire_and_cache_size_is_bounded() {
         let cache = TtlCache::new(Duration::from_hours(1));
         for number in 0..ENTRIES_MAX + 5 {
-            cache.put(digest_of_parts(&[&number.to_le_bytes()]), number);
+            cache.insert(digest_of_parts(&[&number.to_le_bytes()]), number);
         }
         assert_eq!(cache.entries.lock().len(), ENTRIES_MAX);
         assert_eq!(
@@ -90,13 +90,13 @@ mod tests {
             Some(ENTRIES_MAX + 4)
         );
         let short_ttl_cache = TtlCache::new(Duration::from_millis(1));
-        short_ttl_cache.put([0; 32], ());
+        short_ttl_cache.insert([0; 32], ());
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(short_ttl_cache.get(&[0; 32]), None);
         short_ttl_cache.evict_expired();
         assert!(short_ttl_cache.entries.lock().is_empty());
         let disabled_cache = TtlCache::new(Duration::ZERO);
-        disabled_cache.put([0; 32], ());
+        disabled_cache.insert([0; 32], ());
         assert!(disabled_cache.entries.lock().is_empty());
         assert_ne!(
             digest_of_parts(&[b"a", b"bc"]),

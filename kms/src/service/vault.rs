@@ -2,7 +2,7 @@
 //! wraps (encrypts) data keys with a named transit key, which never leaves the engine.
 
 use super::super::KeyError;
-use super::client::{Client, ServiceRequest, ServiceResponse};
+use super::client::{KeyServiceClient, ServiceRequest, ServiceResponse};
 use super::secret_file::{SecretFile, SecretText};
 use super::{GeneratedKey, decode_base64, parse_key};
 use base64::Engine as _;
@@ -59,7 +59,7 @@ impl VaultTransit {
     /// the transit key `key_name`.
     pub async fn generate_data_key(
         &self,
-        client: &Client,
+        client: &KeyServiceClient,
         key_name: &str,
         associated_data: &[u8],
     ) -> Result<GeneratedKey, KeyError> {
@@ -77,7 +77,7 @@ impl VaultTransit {
     /// Sends a wrapped key to the engine to be unwrapped.
     pub async fn decrypt(
         &self,
-        client: &Client,
+        client: &KeyServiceClient,
         key_name: &str,
         wrapped_key: &[u8],
         associated_data: &[u8],
@@ -95,7 +95,7 @@ impl VaultTransit {
     /// Sends a request. On a 403, retries once if the token file now holds a different token.
     async fn send_request(
         &self,
-        client: &Client,
+        client: &KeyServiceClient,
         operation: &str,
         key_name: &str,
         body: &str,
@@ -116,7 +116,7 @@ impl VaultTransit {
                 body: body.to_owned().into(),
             })
         };
-        let token = self.token_file.text().await?;
+        let token = self.token_file.cached_text().await?;
         let response = client.send(&build_request(&token)?).await?;
         if response.status == StatusCode::FORBIDDEN
             && let Some(renewed_token) = self.token_file.reload_if_changed(&token).await

@@ -50,7 +50,7 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
     // repoint it at any time.
     let owner_uid = dir.symlink_metadata().map_err(add_path_context(dir))?.uid();
     if owner_uid != rustix::process::geteuid().as_raw()
-        && is_in_world_writable_dir(dir).map_err(add_path_context(dir))?
+        && has_world_writable_parent(dir).map_err(add_path_context(dir))?
     {
         let message = format!(
             "{} is owned by another user (uid {owner_uid}): remove it, or choose another directory",
@@ -65,7 +65,7 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
 }
 
 /// Whether the parent of `dir` is world-writable.
-fn is_in_world_writable_dir(dir: &Path) -> io::Result<bool> {
+fn has_world_writable_parent(dir: &Path) -> io::Result<bool> {
     let parent = dir
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())

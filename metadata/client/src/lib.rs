@@ -16,7 +16,7 @@ pub mod net;
 
 pub use client::{
     CommandTicket, ConfigScope, FlushWait, GroupExport, GroupLogIndexes, GroupStatus, JoinError,
-    JoinResponse, Lease, Metadata, MetadataConfig, MetadataError, MetadataStatus, QuotaCheck,
-    ReadTicket, ReplicaSet, ReplicaStatus, StripeTicket, request_join,
+    JoinResponse, Lease, Metadata, MetadataClientOptions, MetadataError, MetadataStatus,
+    QuotaCheck, ReadTicket, ReplicaSet, ReplicaStatus, StripeTicket, request_join,
 };
-pub use net::{JoinToken, TokenError};
+pub use net::{JoinToken, ParseTokenError};

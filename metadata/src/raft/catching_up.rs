@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
 /// A replica that lags by at most this many entries has caught up.
-pub(super) const CAUGHT_UP_LAG_MAX: u64 = 100;
+pub(super) const CAUGHT_UP_LAG_ENTRIES: u64 = 100;
 /// If a replica has received its snapshot but then makes no progress for this long, the log is no
 /// longer retained for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,7 +91,7 @@ impl CatchUpTracker {
             let is_receiving_snapshot =
                 matched_index < progress.snapshot_index && !is_transfer_abandoned;
             let is_behind = matched_index >= progress.snapshot_index
-                && matched_index + CAUGHT_UP_LAG_MAX < last_index
+                && matched_index + CAUGHT_UP_LAG_ENTRIES < last_index
                 && now - progress.matched_index_and_time.1 < STALL_TIMEOUT.scaled();
             let is_catching_up = is_receiving_snapshot || is_behind;
             let are_needed_entries_retained =
@@ -214,12 +214,17 @@ mod tests {
         tracker.start_tracking(4, 6_000);
         tracker.start_tracking(5, 7_000);
         let retention_index = |matched_indexes: [u64; 3], oldest_retained_index, now| {
-            let progress = matched_log_ids(&[
+            let replication_progress = matched_log_ids(&[
                 (3, matched_indexes[0]),
                 (4, matched_indexes[1]),
                 (5, matched_indexes[2]),
             ]);
-            tracker.update_retention_index(&progress, 90_000, oldest_retained_index, now)
+            tracker.update_retention_index(
+                &replication_progress,
+                90_000,
+                oldest_retained_index,
+                now,
+            )
         };
         assert_eq!(
             retention_index([10, 10, 10], 0, start + hour),

@@ -23,10 +23,10 @@ use tokio::sync::Notify;
 
 /// Returns the current leader. Ignores a former leader that has left the group but still reports
 /// itself as the leader.
-pub(super) fn current_leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
+pub(super) fn current_leader_id(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
     metrics
         .current_leader
-        .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
+        .filter(|leader_id| *leader_id != metrics.id || metrics.state == ServerState::Leader)
 }
 
 /// Whether a replica that left the group at log index `left_at_index` has rejoined.

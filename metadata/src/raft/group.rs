@@ -7,8 +7,8 @@
 //! bounded, and a request that finds its queue full is rejected immediately. Replies are written
 //! directly to the requesting connection.
 
-use crate::raft::catching_up::{CAUGHT_UP_LAG_MAX, LogRetention};
-use crate::raft::election::{self, current_leader, has_rejoined};
+use crate::raft::catching_up::{CAUGHT_UP_LAG_ENTRIES, LogRetention};
+use crate::raft::election::{self, current_leader_id, has_rejoined};
 use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, poll_peer_logs};
 use crate::raft::proposer::Proposer;
 use crate::raft::reader::ReadServer;
@@ -37,9 +37,9 @@ use tokio::task::JoinHandle;
 /// Capacity of the command queue, and of the read queue. Further requests are rejected as busy.
 const QUEUE_CAPACITY: usize = 4096;
 /// A checkpoint is taken, and the log purged, after this many applied entries.
-const CHECKPOINT_ENTRIES: u64 = 20_000;
+const CHECKPOINT_INTERVAL_ENTRIES: u64 = 20_000;
 /// A checkpoint is taken, and the log purged, after this many appended log bytes.
-const CHECKPOINT_BYTES: u64 = 64 << 20;
+const CHECKPOINT_INTERVAL_BYTES: u64 = 64 << 20;
 const ENTRIES_PER_MESSAGE_MAX: u64 = 512;
 
 /// Why a group cannot start, or cannot handle a peer's request.
@@ -107,12 +107,13 @@ impl RaftGroup {
             log_archive_bytes,
             log,
             state_machine,
-            peer_links: links,
+            peer_links,
             cluster_query_handler,
         } = config;
         let archive = log.open_archive(log_archive_bytes);
         let state_machine = state_machine.with_archive(archive.clone());
-        let network_factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
+        let network_factory =
+            NetworkFactory::new(group.0, peer_links, log.clone(), archive.clone());
         let network = network_factory.group_network();
         let left_at_index = log.left_at_index();
         let raft_config = build_raft_config(group, timing, left_at_index.is_none())?;
@@ -129,10 +130,10 @@ impl RaftGroup {
             .supervise(start_future)
             .await
             .map_err(|error| GroupError::Start(error.into()))?;
-        let liveness = GroupLiveness::start(
+        let liveness = GroupLiveness::new_registered(
             raft.clone(),
             Arc::clone(&network),
-            state_machine.subscribe_applied(),
+            state_machine.subscribe_applied_index(),
             timing,
         );
         let (command_sender, command_receiver) = mpsc::channel(QUEUE_CAPACITY);
@@ -143,7 +144,7 @@ impl RaftGroup {
             raft: raft.clone(),
             commit_latency: Arc::clone(&commit_latency),
         };
-        let reader = ReadServer {
+        let read_server = ReadServer {
             group,
             raft: raft.clone(),
             liveness: Arc::clone(&liveness),
@@ -152,7 +153,7 @@ impl RaftGroup {
         };
         let tasks = vec![
             tokio::spawn(proposer.run(command_receiver)),
-            tokio::spawn(reader.run(read_receiver)),
+            tokio::spawn(read_server.run(read_receiver)),
             tokio::spawn(poll_peer_logs(
                 raft.clone(),
                 Arc::clone(&network),
@@ -218,21 +219,19 @@ impl RaftGroup {
     }
 
     /// Queues a linearizable read without waiting. The response is sent to `reply_to`.
-    pub(crate) fn read(&self, query: ReadQuery, reply_to: ReadReplyTo) {
+    pub(crate) fn enqueue_read(&self, query: ReadQuery, reply_to: ReadReplyTo) {
         if let Err(error) = self.read_queue.try_send((query, reply_to)) {
             let ReadReplyTo {
-                outbox,
-                request_id: id,
-                ..
+                outbox, request_id, ..
             } = error.into_inner().1;
-            outbox.enqueue(|out| RequestError::Busy.write(out, id, self.id.0));
+            outbox.enqueue(|out| RequestError::Busy.write_frame(out, request_id, self.id.0));
             outbox.schedule_flush();
         }
     }
 
     /// Returns the id of the leader, as far as this replica knows.
-    pub(crate) fn leader(&self) -> Option<u64> {
-        current_leader(&self.raft.server_metrics().borrow())
+    pub(crate) fn leader_id(&self) -> Option<u64> {
+        current_leader_id(&self.raft.server_metrics().borrow())
     }
 
     /// Returns the member with this id, from this replica's view of the membership.
@@ -399,7 +398,7 @@ impl RaftGroup {
     /// Checkpoints the tables if the log has grown enough since the last checkpoint. Then purges
     /// the log below the checkpoint. Entries after `split_retention_index` are kept, because they
     /// are still needed to split this group in two.
-    pub(crate) async fn checkpoint_if_due(&self, split_retention_index: Option<u64>) {
+    pub(crate) async fn maybe_checkpoint_and_purge(&self, split_retention_index: Option<u64>) {
         let mut last_checkpoint = self.last_checkpoint.lock().await;
         let (applied_index, checkpoint_index) = {
             let metrics = self.raft.metrics();
@@ -412,8 +411,8 @@ impl RaftGroup {
         let appended_bytes = self.log.appended_bytes();
         let is_due = applied_index
             .saturating_sub(checkpoint_index.max(last_checkpoint.applied_index))
-            >= CHECKPOINT_ENTRIES
-            || (appended_bytes - last_checkpoint.appended_bytes >= CHECKPOINT_BYTES
+            >= CHECKPOINT_INTERVAL_ENTRIES
+            || (appended_bytes - last_checkpoint.appended_bytes >= CHECKPOINT_INTERVAL_BYTES
                 && applied_index > checkpoint_index);
         if is_due && self.raft.trigger().snapshot().await.is_ok() {
             (
@@ -460,8 +459,8 @@ impl RaftGroup {
             //
             // The archive must also contain a replica's last matched entry, because that entry's id
             // is sent as `prev_log_id`.
-            let unarchived_matched_index =
-                min_matched_index.filter(|min_matched| !self.archive.covers(*min_matched));
+            let unarchived_matched_index = min_matched_index
+                .filter(|min_matched| !self.archive.has_entries_from(*min_matched));
             (
                 index_or_zero(metrics.purged),
                 index_or_zero(metrics.snapshot).saturating_sub(self.log_retained_entries),
@@ -520,7 +519,7 @@ fn build_raft_config(
         install_snapshot_timeout: 10_000,
         enable_elect: may_campaign,
         max_payload_entries: ENTRIES_PER_MESSAGE_MAX,
-        replication_lag_threshold: CAUGHT_UP_LAG_MAX,
+        replication_lag_threshold: CAUGHT_UP_LAG_ENTRIES,
         snapshot_policy: SnapshotPolicy::Never,
         // Disable openraft's automatic purging. Only `RaftGroup::purge_log` purges the log.
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -63,13 +63,14 @@ impl StateMachine {
         // Read everything that openraft needs at startup, to detect damage now.
         tables.read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY))?;
         let applied_log_id = tables.read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
-        let applied_log_id = watch::Sender::new(applied_log_id.map_or(0, |log_id| log_id.index));
+        let applied_index_sender =
+            watch::Sender::new(applied_log_id.map_or(0, |log_id| log_id.index));
         let incoming_snapshot_path = dir.join(format!("incoming-{}.snapshot", group.0));
         Ok(Self {
             group,
             tables: Arc::new(tables),
             incoming_snapshot_path,
-            applied_index_sender: Arc::new(applied_log_id),
+            applied_index_sender: Arc::new(applied_index_sender),
             archive: None,
         })
     }
@@ -118,12 +119,12 @@ impl StateMachine {
         Arc::clone(&self.tables)
     }
 
-    pub(crate) fn subscribe_applied(&self) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe_applied_index(&self) -> watch::Receiver<u64> {
         self.applied_index_sender.subscribe()
     }
 
     /// Returns the id of the last applied entry. Blocks.
-    pub(crate) fn last_applied(&self) -> Result<Option<LogId>, TableError> {
+    pub(crate) fn last_applied_log_id(&self) -> Result<Option<LogId>, TableError> {
         self.tables.read(|table| read_raft_row(table, APPLIED_KEY))
     }
 
@@ -148,7 +149,7 @@ impl StateMachine {
         if let Some(archive) = &self.archive {
             archive.append(&entries);
         }
-        let replies = self.tables.apply(entries)?;
+        let replies = self.tables.apply_entries(entries)?;
         if let Some(last_index) = last_index {
             self.applied_index_sender.send_replace(last_index);
         }
@@ -162,11 +163,11 @@ impl StateMachine {
         let last_log_id: Option<LogId> = read_raft_row(&*table, APPLIED_KEY)?;
         let last_membership: StoredMembership =
             read_raft_row(&*table, MEMBERSHIP_KEY)?.unwrap_or_default();
-        let last_id_text = last_log_id.map_or_else(String::new, |log_id| log_id.to_string());
+        let last_log_id_text = last_log_id.map_or_else(String::new, |log_id| log_id.to_string());
         let meta = SnapshotMeta {
             last_log_id,
             last_membership,
-            snapshot_id: format!("{}-{last_id_text}", self.group.0),
+            snapshot_id: format!("{}-{last_log_id_text}", self.group.0),
         };
         Ok(Snapshot {
             meta,
@@ -181,7 +182,7 @@ impl StateMachine {
 
     /// Creates a snapshot, and then takes a checkpoint. Everything in the snapshot must be durable,
     /// because openraft purges the log up to the snapshot.
-    fn checkpoint_and_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
+    fn snapshot_then_checkpoint(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let frozen_snapshot = self.create_lazy_snapshot()?;
         self.tables.checkpoint()?;
         Ok(frozen_snapshot)
@@ -278,7 +279,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         self.run_blocking(ErrorVerb::Write, |state_machine| {
-            state_machine.checkpoint_and_snapshot()
+            state_machine.snapshot_then_checkpoint()
         })
         .await
     }

@@ -20,12 +20,14 @@ pub(crate) use catching_up::{CatchUpTracker, RESUME_TIMEOUT};
 pub(crate) use group::{GroupConfig, GroupError, RaftGroup};
 pub(crate) use machine::StateMachine;
 pub(crate) use network::{
-    GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, send_heartbeats,
+    GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, run_combined_heartbeats,
 };
 pub(crate) use reader::{ClusterQueryHandler, ReadQuery};
 pub(crate) use reply::{
     CommandOutcome, CommandReply, ReadReplyTo, ReplyTo, RequestError, enqueue_response,
 };
 pub use tables::count_object_metadata_groups;
-pub(crate) use tables::{GroupTables, last_applied_id, members, replace_membership, tables_dir};
+pub(crate) use tables::{
+    GroupTables, last_applied_log_id, read_member_addresses, replace_membership, tables_dir,
+};
 pub use timing::RaftTiming;

@@ -15,7 +15,7 @@ mod heartbeats;
 mod transfers;
 mod vote_guard;
 
-pub(crate) use heartbeats::{GroupHeartbeat, GroupLiveness, send_heartbeats};
+pub(crate) use heartbeats::{GroupHeartbeat, GroupLiveness, run_combined_heartbeats};
 pub(super) use vote_guard::poll_peer_logs;
 
 use crate::raft::CatchUpTracker;
@@ -39,7 +39,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::{
-    Connection, ExpectedPeer, Frame, FrameKind, Identity, Link, LinkError,
+    Connection, ExpectedPeer, Frame, FrameKind, Link, LinkError, LocalIdentity,
 };
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
@@ -62,7 +62,7 @@ struct PeerConnections {
 }
 
 impl PeerConnections {
-    fn new(address: HostPort, identity: &Identity, expected_peer: ExpectedPeer) -> Arc<Self> {
+    fn new(address: HostPort, identity: &LocalIdentity, expected_peer: ExpectedPeer) -> Arc<Self> {
         let new_link = || Link::new(address.clone(), identity.clone(), expected_peer);
         Arc::new(Self {
             control_link: Arc::new(new_link()),
@@ -74,7 +74,7 @@ impl PeerConnections {
 
 /// The connections to the other replicas.
 pub(crate) struct PeerLinks {
-    identity: Identity,
+    identity: LocalIdentity,
     configured_addresses: BTreeMap<u64, HostPort>,
     peers: Mutex<PeerMap>,
     transfers: Arc<OutgoingTransfers>,
@@ -82,7 +82,10 @@ pub(crate) struct PeerLinks {
 }
 
 impl PeerLinks {
-    pub(crate) fn new(identity: Identity, configured_addresses: BTreeMap<u64, HostPort>) -> Self {
+    pub(crate) fn new(
+        identity: LocalIdentity,
+        configured_addresses: BTreeMap<u64, HostPort>,
+    ) -> Self {
         let (peers, transfers, liveness_registry) = (
             Mutex::default(),
             Arc::default(),
@@ -194,10 +197,10 @@ impl NetworkFactory {
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
-    type Network = Client;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, peer_id: u64, replica: &Replica) -> Client {
-        Client::new(
+    async fn new_client(&mut self, peer_id: u64, replica: &Replica) -> PeerClient {
+        PeerClient::new(
             peer_id,
             self.0.links.connections_to(peer_id, replica),
             self.group_network(),
@@ -206,7 +209,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 }
 
 /// The network client for one peer of one group.
-pub(crate) struct Client {
+pub(crate) struct PeerClient {
     peer_id: u64,
     connections: Result<Arc<PeerConnections>, InvalidAddress>,
     network: Arc<GroupNetwork>,
@@ -241,7 +244,7 @@ enum CallError {
     HigherVote,
 }
 
-impl Client {
+impl PeerClient {
     fn new(
         peer_id: u64,
         connections: Result<Arc<PeerConnections>, InvalidAddress>,
@@ -313,7 +316,7 @@ impl Client {
         }
     }
 
-    async fn call<A: serde::de::DeserializeOwned>(
+    async fn call_peer<A: serde::de::DeserializeOwned>(
         &self,
         timeout: Duration,
         kind: FrameKind,
@@ -353,14 +356,14 @@ fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, C
 /// call by dropping its future, so such a late drop means that the call timed out.
 struct TimeoutLogger {
     address: HostPort,
-    deadline: Instant,
+    timed_out_after: Instant,
 }
 
 impl TimeoutLogger {
     fn new(address: &HostPort, timeout: Duration) -> Self {
         Self {
             address: address.clone(),
-            deadline: Instant::now() + timeout.mul_f64(0.9),
+            timed_out_after: Instant::now() + timeout.mul_f64(0.9),
         }
     }
 }
@@ -368,7 +371,7 @@ impl TimeoutLogger {
 impl Drop for TimeoutLogger {
     fn drop(&mut self) {
         let now = Instant::now();
-        if now >= self.deadline {
+        if now >= self.timed_out_after {
             LinkError::Unreachable(
                 self.address.clone(),
                 "timed out waiting for a response".to_owned(),
@@ -417,7 +420,7 @@ fn to_rpc_error(error: CallError) -> RpcError {
     }
 }
 
-impl RaftNetwork<TypeConfig> for Client {
+impl RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -432,7 +435,7 @@ impl RaftNetwork<TypeConfig> for Client {
             .map(|entry| entry.log_id)
             .or(prev_log_id);
         let response = if request.entries.is_empty() {
-            self.call(timeout, FrameKind::Append, postcard_encoder(&request))
+            self.call_peer(timeout, FrameKind::Append, postcard_encoder(&request))
                 .await
         } else {
             self.send_entries(request, timeout).await
@@ -469,7 +472,7 @@ impl RaftNetwork<TypeConfig> for Client {
             return Ok(rejection);
         }
         let response = self
-            .call(
+            .call_peer(
                 option.hard_ttl(),
                 FrameKind::Vote,
                 postcard_encoder(&request),
@@ -502,8 +505,8 @@ impl RaftNetwork<TypeConfig> for Client {
                 ..
             } = &*self.network;
             catch_up_tracker.mark_interrupted(self.peer_id, Instant::now());
-            if let Some(unfinished_table_copy) = unfinished_table_copy
-                .filter(|unfinished_table_copy| !unfinished_table_copy.is_fully_sent)
+            if let Some(unfinished_table_copy) =
+                unfinished_table_copy.filter(|copy| !copy.is_fully_sent)
             {
                 links
                     .transfers
@@ -522,7 +525,7 @@ impl RaftNetwork<TypeConfig> for Client {
 mod tests {
     use super::*;
     use crate::raft_types::SnapshotStream;
-    use crate::store::{Database, Writer};
+    use crate::store::{LogDatabase, Writer};
     use bytes::Bytes;
     use openraft::CommittedLeaderId;
     use std::path::Path;
@@ -537,7 +540,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn test_identity() -> Identity {
+    fn test_identity() -> LocalIdentity {
         let hello = Hello::new(
             ClusterId([1; 16]),
             Role::Replica {
@@ -545,12 +548,12 @@ mod tests {
                 incarnation: 2,
             },
         );
-        Identity::new(ClusterKey::from_bytes([7; 32]), hello)
+        LocalIdentity::new(ClusterKey::from_bytes([7; 32]), hello)
     }
 
     /// Returns the network of group 1, with an empty log.
     fn test_network(dir: &Path) -> Arc<GroupNetwork> {
-        let database = Arc::new(Database::open(&dir.join("log")).unwrap());
+        let database = Arc::new(LogDatabase::open(&dir.join("log")).unwrap());
         let loaded_log = database
             .recover_logs()
             .unwrap()
@@ -600,17 +603,21 @@ mod tests {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (identity, received) = (test_identity(), Arc::clone(&received));
             tokio::spawn(async move {
-                handshake::accept(&mut stream, &identity.key, &identity.hello.to_bytes())
-                    .await
-                    .unwrap();
+                handshake::accept(
+                    &mut stream,
+                    &identity.cluster_key,
+                    &identity.hello.to_bytes(),
+                )
+                .await
+                .unwrap();
                 let (read_half, mut write_half) = stream.into_split();
-                let mut frames = FrameReader::new(read_half, None);
+                let mut frame_reader = FrameReader::new(read_half, None);
                 while let Ok(Some(Frame {
                     request_id,
                     kind,
-                    group,
+                    group_id,
                     body,
-                })) = frames.next().await
+                })) = frame_reader.next().await
                 {
                     let (mut out, response_kind) = (Vec::new(), FrameKind::Success);
                     {
@@ -622,14 +629,14 @@ mod tests {
                                     &mut out,
                                     request_id,
                                     response_kind,
-                                    group,
+                                    group_id,
                                     &replica_status(applied_index),
                                 )
                                 .unwrap();
                             }
                             FrameKind::SnapshotBegin => {
                                 received.begin_count += 1;
-                                Frame::write(&mut out, request_id, response_kind, group, &7u64)
+                                Frame::write(&mut out, request_id, response_kind, group_id, &7u64)
                                     .unwrap();
                             }
                             FrameKind::SnapshotChunk => {
@@ -638,7 +645,7 @@ mod tests {
                                     return;
                                 }
                                 received.bytes.extend_from_slice(&body[8..]);
-                                Frame::write(&mut out, request_id, response_kind, group, &())
+                                Frame::write(&mut out, request_id, response_kind, group_id, &())
                                     .unwrap();
                             }
                             FrameKind::SnapshotResume => {
@@ -647,7 +654,7 @@ mod tests {
                                     &mut out,
                                     request_id,
                                     response_kind,
-                                    group,
+                                    group_id,
                                     &session_and_offset,
                                 )
                                 .unwrap();
@@ -658,15 +665,21 @@ mod tests {
                                     &mut out,
                                     request_id,
                                     response_kind,
-                                    group,
+                                    group_id,
                                     &Vote::new(1, 1),
                                 )
                                 .unwrap();
                             }
                             _ => {
                                 let success = AppendEntriesResponse::<u64>::Success;
-                                Frame::write(&mut out, request_id, response_kind, group, &success)
-                                    .unwrap();
+                                Frame::write(
+                                    &mut out,
+                                    request_id,
+                                    response_kind,
+                                    group_id,
+                                    &success,
+                                )
+                                .unwrap();
                             }
                         }
                     }
@@ -687,7 +700,7 @@ mod tests {
         let received = Arc::<Mutex<ReceivedSnapshot>>::default();
         let replica_task = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
         let dir = tempfile::tempdir().unwrap();
-        let mut client = Client::new(2, Ok(peer), test_network(dir.path()));
+        let mut client = PeerClient::new(2, Ok(peer), test_network(dir.path()));
         let mut send_snapshot = async |first_byte: u8| {
             let (chunk_sender, chunk_receiver) = tokio::sync::mpsc::channel(3);
             for chunk_number in 0..3 {
@@ -726,25 +739,25 @@ mod tests {
 
     /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after it has
     /// accepted three connections.
-    async fn mock_unresponsive_installer(listener: TcpListener, identity: Identity) {
+    async fn mock_unresponsive_installer(listener: TcpListener, identity: LocalIdentity) {
         let connection_count = Arc::new(watch::Sender::new(0));
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             let (identity, connection_count) = (identity.clone(), Arc::clone(&connection_count));
             tokio::spawn(async move {
                 let hello = identity.hello.to_bytes();
-                handshake::accept(&mut stream, &identity.key, &hello)
+                handshake::accept(&mut stream, &identity.cluster_key, &hello)
                     .await
                     .unwrap();
                 connection_count.send_modify(|count| *count += 1);
                 let (read_half, mut write_half) = stream.into_split();
-                let mut frames = FrameReader::new(read_half, None);
+                let mut frame_reader = FrameReader::new(read_half, None);
                 while let Ok(Some(Frame {
                     request_id,
                     kind,
-                    group,
+                    group_id,
                     ..
-                })) = frames.next().await
+                })) = frame_reader.next().await
                 {
                     let mut out = Vec::new();
                     match kind {
@@ -753,13 +766,13 @@ mod tests {
                                 &mut out,
                                 request_id,
                                 FrameKind::Success,
-                                group,
+                                group_id,
                                 &replica_status(0),
                             )
                             .unwrap();
                         }
                         FrameKind::SnapshotBegin => {
-                            Frame::write(&mut out, request_id, FrameKind::Success, group, &7u64)
+                            Frame::write(&mut out, request_id, FrameKind::Success, group_id, &7u64)
                                 .unwrap();
                         }
                         FrameKind::SnapshotEnd => {
@@ -772,7 +785,7 @@ mod tests {
                                 &mut out,
                                 request_id,
                                 FrameKind::Success,
-                                group,
+                                group_id,
                                 &Vote::new(1, 1),
                             )
                             .unwrap();
@@ -786,14 +799,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn snapshot_survives_unresponsive_connection() {
+    async fn snapshot_survives_heartbeat_timeouts() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let replica_task = tokio::spawn(mock_unresponsive_installer(listener, test_identity()));
         let peer = PeerConnections::new(address.into(), &test_identity(), ExpectedPeer::AnyReplica);
         let dir = tempfile::tempdir().unwrap();
         let network = test_network(dir.path());
-        let new_client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&network));
+        let new_client = || PeerClient::new(2, Ok(Arc::clone(&peer)), Arc::clone(&network));
         peer.control_link.get_or_connect().await.unwrap();
         let heartbeat_loop = async {
             loop {
@@ -849,7 +862,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let network = test_network(dir.path());
         *network.persisted_vote.lock() = Some(Vote::new(2, 3));
-        let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), network);
+        let mut client = PeerClient::new(2, Err(InvalidAddress("nowhere".to_owned())), network);
         let mut is_send_attempted = async |vote| {
             let request = AppendEntriesRequest {
                 vote,

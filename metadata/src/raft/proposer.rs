@@ -3,8 +3,8 @@
 //!
 //! This module checks that each command decodes, but does not otherwise interpret it.
 
-use crate::raft::election::current_leader;
-use crate::raft::reply::{respond, respond_and_flush, respond_to_all_with_error};
+use crate::raft::election::current_leader_id;
+use crate::raft::reply::{deliver_outcome, respond_and_flush, respond_to_all_with_error};
 use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
 use bytes::Bytes;
@@ -61,7 +61,7 @@ impl Proposer {
                         "the metadata replica failed to decode the command".to_owned(),
                     );
                     respond_and_flush(self.group.0, reply_to, Err(error));
-                } else if batch_builder.push(&encoded_command) {
+                } else if batch_builder.try_push(&encoded_command) {
                     reply_targets.push(reply_to);
                 } else {
                     commands_for_next_entry.push((encoded_command, reply_to));
@@ -124,7 +124,7 @@ impl Proposer {
         match write_result.map(|write_result| write_result.data) {
             Some(Replies::Index(replies)) => {
                 for (reply_to, reply) in reply_targets.into_iter().zip(replies) {
-                    respond(
+                    deliver_outcome(
                         self.group.0,
                         reply_to,
                         Ok(CommandReply::Index(reply)),
@@ -134,7 +134,7 @@ impl Proposer {
             }
             Some(Replies::Cluster(replies)) => {
                 for (reply_to, (reply, fence_number)) in reply_targets.into_iter().zip(replies) {
-                    respond(
+                    deliver_outcome(
                         self.group.0,
                         reply_to,
                         Ok(CommandReply::Cluster(reply, fence_number)),
@@ -161,7 +161,7 @@ impl Proposer {
 /// Returns a redirect if this replica is not the leader. Call this only before proposing, because a
 /// redirect tells the client that the command had no effect.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
-    let leader_id = current_leader(metrics);
+    let leader_id = current_leader_id(metrics);
     if leader_id == Some(metrics.id) {
         return None;
     }

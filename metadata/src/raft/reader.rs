@@ -95,7 +95,7 @@ impl ReadServer {
         };
         tokio::select! {
             () = confirm_and_dispatch((&raft, &liveness), read_receiver, &executor, &background_sender) => {}
-            () = executor.serve_background(background_receiver) => {}
+            () = executor.serve_background_reads(background_receiver) => {}
         }
     }
 }
@@ -129,10 +129,10 @@ async fn confirm_and_dispatch(
         match tokio::time::timeout(ROUND_TIMEOUT.scaled(), confirmation).await {
             Ok(Ok(())) => executor.dispatch(reads, background_sender),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
-                executor.reject(reads, &redirect_error(forward));
+                executor.reject_reads(reads, &redirect_error(forward));
             }
             // No majority confirmed the leadership in time, so another replica may be the leader.
-            _ => executor.reject(reads, &RequestError::NotLeader(None)),
+            _ => executor.reject_reads(reads, &RequestError::NotLeader(None)),
         }
     }
 }
@@ -147,7 +147,7 @@ struct ReadExecutor {
 
 impl ReadExecutor {
     /// Starts executing client reads immediately, and queues background reads for
-    /// [`ReadExecutor::serve_background`].
+    /// [`ReadExecutor::serve_background_reads`].
     fn dispatch(&self, mut reads: Vec<PendingRead>, background_sender: &mpsc::Sender<QueuedRead>) {
         let now = Instant::now();
         let background_reads = reads.extract_if(.., |(query, _)| query.is_background());
@@ -160,7 +160,7 @@ impl ReadExecutor {
                     .1,
             )
         });
-        self.reject(overflowed_reads.collect(), &RequestError::Busy);
+        self.reject_reads(overflowed_reads.collect(), &RequestError::Busy);
         if !reads.is_empty() {
             let executor = self.clone();
             tokio::task::spawn_blocking(move || executor.execute_and_respond(reads));
@@ -169,14 +169,14 @@ impl ReadExecutor {
 
     /// Executes each background read separately, so that no response waits for another. Rejects a
     /// read if it was queued for so long that its caller has already timed out.
-    async fn serve_background(&self, mut receiver: mpsc::Receiver<QueuedRead>) {
+    async fn serve_background_reads(&self, mut background_receiver: mpsc::Receiver<QueuedRead>) {
         let thread_permits = Arc::new(Semaphore::new(BACKGROUND_THREAD_COUNT));
-        while let Some((queued_at, read)) = receiver.recv().await {
+        while let Some((queued_at, read)) = background_receiver.recv().await {
             let Ok(permit) = Arc::clone(&thread_permits).acquire_owned().await else {
                 return;
             };
             if queued_at.elapsed() > ATTEMPT_TIMEOUT.scaled() {
-                self.reject(vec![read], &RequestError::Busy);
+                self.reject_reads(vec![read], &RequestError::Busy);
                 continue;
             }
             let executor = self.clone();
@@ -223,12 +223,12 @@ impl ReadExecutor {
                 // leader is elected.
                 Err(TableError::Damaged(_)) if self.state_machine.has_other_voters() => {
                     outbox.enqueue(|out| {
-                        RequestError::NotLeader(None).write(out, request_id, self.group_id)
+                        RequestError::NotLeader(None).write_frame(out, request_id, self.group_id)
                     });
                 }
                 Err(error) => {
                     outbox.enqueue(|out| {
-                        RequestError::Rejected(error.to_string()).write(
+                        RequestError::Rejected(error.to_string()).write_frame(
                             out,
                             request_id,
                             self.group_id,
@@ -256,7 +256,7 @@ impl ReadExecutor {
             })
     }
 
-    fn reject(&self, reads: Vec<PendingRead>, error: &RequestError) {
+    fn reject_reads(&self, reads: Vec<PendingRead>, error: &RequestError) {
         for (
             _,
             ReadReplyTo {
@@ -264,7 +264,7 @@ impl ReadExecutor {
             },
         ) in reads
         {
-            outbox.enqueue(|out| error.write(out, request_id, self.group_id));
+            outbox.enqueue(|out| error.write_frame(out, request_id, self.group_id));
             outbox.schedule_flush();
         }
     }
@@ -361,7 +361,7 @@ mod tests {
             "the second background read must overflow the queue"
         );
         drop(background_sender);
-        executor.serve_background(background_receiver).await;
+        executor.serve_background_reads(background_receiver).await;
         assert_eq!(next_response().await, (1, FrameKind::Success));
 
         let (background_sender, background_receiver) = mpsc::channel(2);
@@ -377,7 +377,7 @@ mod tests {
             .map_err(drop)
             .unwrap();
         drop(background_sender);
-        executor.serve_background(background_receiver).await;
+        executor.serve_background_reads(background_receiver).await;
         assert_eq!(
             next_response().await,
             (4, FrameKind::Busy),

@@ -32,16 +32,20 @@ impl RequestError {
         Self::Rejected("the metadata response exceeds the maximum message size".to_owned())
     }
 
-    pub(crate) fn write(
+    pub(crate) fn write_frame(
         &self,
         out: &mut Vec<u8>,
         request_id: u64,
         group_id: u16,
     ) -> std::io::Result<()> {
         match self {
-            Self::NotLeader(leader) => {
-                Frame::write(out, request_id, FrameKind::NotLeader, group_id, leader)
-            }
+            Self::NotLeader(leader_id_and_address) => Frame::write(
+                out,
+                request_id,
+                FrameKind::NotLeader,
+                group_id,
+                leader_id_and_address,
+            ),
             Self::OutcomeUnknown => {
                 Frame::write(out, request_id, FrameKind::OutcomeUnknown, group_id, &())
             }
@@ -94,7 +98,7 @@ pub(crate) fn enqueue_response<T: Serialize>(
 ) {
     if !outbox.enqueue(|out| Frame::write(out, request_id, FrameKind::Success, group_id, response))
     {
-        outbox.enqueue(|out| oversize_error.write(out, request_id, group_id));
+        outbox.enqueue(|out| oversize_error.write_frame(out, request_id, group_id));
     }
 }
 
@@ -119,7 +123,9 @@ pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     } else if !outbox
         .enqueue(|out| Frame::write_large_response(out, request_id, group_id, response))
     {
-        outbox.enqueue(|out| RequestError::response_too_large().write(out, request_id, group_id));
+        outbox.enqueue(|out| {
+            RequestError::response_too_large().write_frame(out, request_id, group_id)
+        });
     }
 }
 
@@ -130,13 +136,13 @@ pub(super) fn respond_to_all_with_error(
     outboxes_to_flush: &mut Vec<Arc<Outbox>>,
 ) {
     for reply_to in reply_targets {
-        respond(group_id, reply_to, Err(error.clone()), outboxes_to_flush);
+        deliver_outcome(group_id, reply_to, Err(error.clone()), outboxes_to_flush);
     }
 }
 
 pub(super) fn respond_and_flush(group_id: u16, reply_to: ReplyTo, outcome: CommandOutcome) {
     let mut outboxes_to_flush = Vec::new();
-    respond(group_id, reply_to, outcome, &mut outboxes_to_flush);
+    deliver_outcome(group_id, reply_to, outcome, &mut outboxes_to_flush);
     for outbox in outboxes_to_flush {
         outbox.schedule_flush();
     }
@@ -144,7 +150,7 @@ pub(super) fn respond_and_flush(group_id: u16, reply_to: ReplyTo, outcome: Comma
 
 /// Delivers an outcome. If the outcome is queued on a connection, its outbox is added to
 /// `outboxes_to_flush` for the caller to flush.
-pub(super) fn respond(
+pub(super) fn deliver_outcome(
     group_id: u16,
     reply_to: ReplyTo,
     outcome: CommandOutcome,
@@ -175,7 +181,7 @@ pub(super) fn respond(
                     );
                 }
                 Err(error) => {
-                    outbox.enqueue(|out| error.write(out, request_id, group_id));
+                    outbox.enqueue(|out| error.write_frame(out, request_id, group_id));
                 }
             }
             mark_for_flush(outboxes_to_flush, outbox);
@@ -229,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_map_is_sent_to_clients_that_support_it() {
+    async fn large_response_requires_client_support() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap())
             .await

@@ -8,7 +8,7 @@ use crate::raft_types::{
     CommandBatch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership,
 };
 use crate::state::{apply_cluster_command, apply_object_group_command};
-use crate::store::Database;
+use crate::store::LogDatabase;
 use crate::table::{
     Changes, CompactionThresholds, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store,
     Table, TableError, TableMut,
@@ -39,7 +39,7 @@ impl GroupTables {
     /// Opens a group's tables in a replica's directory, creating them if needed. Blocks.
     pub(crate) fn open(
         group_id: u16,
-        database: &Arc<Database>,
+        database: &Arc<LogDatabase>,
         replica_dir: &Path,
     ) -> Result<Self, TableError> {
         Ok(if group_id == 0 {
@@ -88,7 +88,7 @@ impl GroupTables {
             Self::Index(store) => store.freeze(),
         }
     }
-    pub(crate) fn apply(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
+    pub(crate) fn apply_entries(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
         let mut replies = Vec::with_capacity(entries.len());
         let mut last_log_id = None;
         let mut entries = entries.into_iter().peekable();
@@ -197,15 +197,15 @@ impl GroupTables {
 }
 
 /// Returns the directory of a metadata group's tables within a replica's directory.
-pub(crate) fn tables_dir(replica_dir: &Path, group: u16) -> PathBuf {
-    replica_dir.join(format!("group-{group}"))
+pub(crate) fn tables_dir(replica_dir: &Path, group_id: u16) -> PathBuf {
+    replica_dir.join(format!("group-{group_id}"))
 }
 
 /// Counts the metadata groups that have a table directory under `replica_dir`. This excludes group
 /// 0, and includes groups created by splits.
 pub fn count_object_metadata_groups(replica_dir: &Path) -> usize {
     let entries = fs::read_dir(replica_dir).into_iter().flatten().flatten();
-    let parse_group_number = |entry: fs::DirEntry| {
+    let parse_group_id = |entry: fs::DirEntry| {
         entry
             .file_name()
             .to_str()?
@@ -213,7 +213,7 @@ pub fn count_object_metadata_groups(replica_dir: &Path) -> usize {
             .parse::<u16>()
             .ok()
     };
-    entries.filter_map(parse_group_number).count()
+    entries.filter_map(parse_group_id).count()
 }
 
 fn decode_and_apply_commands<C: DeserializeOwned, R>(
@@ -235,12 +235,16 @@ fn decode_and_apply_commands<C: DeserializeOwned, R>(
 }
 
 /// Returns the id of the last entry applied to the tables.
-pub(crate) fn last_applied_id(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, TableError> {
+pub(crate) fn last_applied_log_id(
+    table: &(impl Table + ?Sized),
+) -> Result<Option<LogId>, TableError> {
     read_raft_row(table, APPLIED_KEY)
 }
 
 /// Returns each member's address by replica id, as of the last applied entry.
-pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
+pub(crate) fn read_member_addresses(
+    table: &(impl Table + ?Sized),
+) -> Result<BTreeMap<u64, String>, TableError> {
     let stored_membership =
         read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY)?.unwrap_or_default();
     Ok(stored_membership
@@ -250,18 +254,18 @@ pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, Str
         .collect())
 }
 
-/// Overwrites the membership in restored tables. Members that are not in `voters` become learners.
+/// Overwrites the membership in restored tables. Members that are not in `voter_ids` become learners.
 /// The new membership takes the log id of the last applied entry. Returns that log id.
 pub(crate) fn replace_membership(
     table: &mut impl TableMut,
-    voters: BTreeSet<u64>,
+    voter_ids: BTreeSet<u64>,
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
     let applied_log_id = read_raft_row::<LogId>(table, APPLIED_KEY)?;
     let applied_log_id = applied_log_id.ok_or_else(|| {
         TableError::Corrupt("the tables do not record a last applied log entry".into())
     })?;
-    let membership = Membership::new(vec![voters], members.clone());
+    let membership = Membership::new(vec![voter_ids], members.clone());
     let stored_membership = StoredMembership::new(Some(applied_log_id), membership);
     table.put(
         Space::Raft,

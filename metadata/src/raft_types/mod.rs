@@ -76,9 +76,9 @@ impl CommandBatch {
             Some((&FORMAT_VERSION, _)) => Some(self.0.slice(FORMAT_VERSION_BYTES..)),
             _ => None,
         };
-        let mut must_yield_version_error = unparsed_bytes.is_none();
+        let mut is_version_error_pending = unparsed_bytes.is_none();
         std::iter::from_fn(move || {
-            if std::mem::take(&mut must_yield_version_error) {
+            if std::mem::take(&mut is_version_error_pending) {
                 return Some(Err(MalformedBatch));
             }
             let remaining = unparsed_bytes
@@ -120,7 +120,7 @@ impl BatchBuilder {
     }
 
     /// Adds an envelope. Returns `false` if it does not fit.
-    pub(crate) fn push(&mut self, envelope: &[u8]) -> bool {
+    pub(crate) fn try_push(&mut self, envelope: &[u8]) -> bool {
         if self.0.len() + LENGTH_PREFIX_BYTES + envelope.len() > BATCH_BYTES_MAX {
             return false;
         }
@@ -187,7 +187,7 @@ mod tests {
         fn batch_round_trips(envelopes in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 0..20)) {
             let mut builder = BatchBuilder::new();
             for envelope in &envelopes {
-                prop_assert!(builder.push(envelope));
+                prop_assert!(builder.try_push(envelope));
             }
             let batch = builder.build();
             let bytes = postcard::to_stdvec(&batch).unwrap();
@@ -205,8 +205,8 @@ mod tests {
     #[test]
     fn full_batch_rejects_more_and_fits_max_entry_size() {
         let mut builder = BatchBuilder::new();
-        assert!(builder.push(&vec![0; ENVELOPE_BYTES_MAX]));
-        assert!(!builder.push(&[]));
+        assert!(builder.try_push(&vec![0; ENVELOPE_BYTES_MAX]));
+        assert!(!builder.try_push(&[]));
         assert!(builder.build().encoded_len() < RAFT_ENTRY_BYTES_MAX);
     }
 }

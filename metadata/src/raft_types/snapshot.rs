@@ -228,11 +228,11 @@ mod tests {
         let mut first_reader = first_snapshot.into_reader().unwrap();
         let mut second_snapshot = SnapshotStream::create_incoming_file(&path).unwrap();
         second_snapshot.append(b"no").unwrap();
-        for (first_reader, expected_contents) in [
+        for (reader, expected_contents) in [
             (&mut first_reader, "whole"),
             (&mut second_snapshot.into_reader().unwrap(), "no"),
         ] {
-            assert_eq!(io::read_to_string(first_reader).unwrap(), expected_contents);
+            assert_eq!(io::read_to_string(reader).unwrap(), expected_contents);
         }
         assert!(!path.exists());
     }

@@ -9,7 +9,7 @@
 
 use super::{RestoreError, backup_error};
 use crate::raft::GroupTables;
-use crate::state::{is_garbage, may_hold_stripes_of, replace_overrides};
+use crate::state::{may_hold_stripes_of, replace_overrides, was_garbage_before_backup};
 use crate::table::{Overlay, ScanControl, Space, TableError};
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -36,7 +36,7 @@ pub struct ComparisonTotals {
     /// during or after the backup.
     pub newer_stripe_count: u64,
     /// Upper bound on the readable data in the stripes counted by `newer_stripe_count`, in bytes.
-    pub newer_bytes: u64,
+    pub newer_stripe_bytes: u64,
     /// The restored buckets and users.
     pub config: Arc<Config>,
 }
@@ -60,7 +60,7 @@ struct RowCursor<'a> {
     last_read_stripe_id: Option<StripeId>,
     is_exhausted: bool,
     /// Rows of the current page whose shard locations are wrong, each with its corrected overrides.
-    corrections: Vec<(StripeRow, Vec<PlacementOverride>)>,
+    pending_corrections: Vec<(StripeRow, Vec<PlacementOverride>)>,
 }
 
 impl RowCursor<'_> {
@@ -70,7 +70,7 @@ impl RowCursor<'_> {
             self.write_corrections()?;
             self.buffered_rows = self
                 .tables
-                .read(|table| read_page(table, self.last_read_stripe_id))?
+                .read(|table| read_stripe_row_page(table, self.last_read_stripe_id))?
                 .into();
             self.last_read_stripe_id = self.buffered_rows.back().map(|last_row| last_row.id);
             self.is_exhausted = self.buffered_rows.is_empty();
@@ -79,7 +79,7 @@ impl RowCursor<'_> {
     }
 
     fn write_corrections(&mut self) -> Result<(), TableError> {
-        let corrections = std::mem::take(&mut self.corrections);
+        let corrections = std::mem::take(&mut self.pending_corrections);
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
             for (row, overrides) in corrections {
@@ -109,7 +109,7 @@ pub(super) fn reconcile_with_disks(
         buffered_rows: VecDeque::new(),
         last_read_stripe_id: None,
         is_exhausted: false,
-        corrections: Vec::new(),
+        pending_corrections: Vec::new(),
     };
     let mut cursors: Vec<RowCursor<'_>> = (1..)
         .map(MetaGroupId)
@@ -143,22 +143,22 @@ pub(super) fn reconcile_with_disks(
             let Some(row) = cursor.buffered_rows.pop_front_if(|row| row.id == stripe_id) else {
                 continue;
             };
-            let mut totals_for_duplicate_row = ComparisonTotals::default();
+            let mut discarded_totals = ComparisonTotals::default();
             let stripe_totals = if is_stripe_counted {
-                &mut totals_for_duplicate_row
+                &mut discarded_totals
             } else {
                 &mut *totals
             };
             let (overrides, readable_shard_count) =
-                locate_shards(map, &row, &shards, stripe_totals);
+                compute_corrected_overrides(map, &row, &shards, stripe_totals);
             stripe_totals.stripe_count += 1;
-            if readable_shard_count < row.shape().data_shards() && !is_stripe_counted {
+            if readable_shard_count < row.shape().data_shard_count() && !is_stripe_counted {
                 stripe_totals.unreadable_stripe_count += 1;
                 on_mismatch(StripeMismatch::Unreadable(stripe_id));
             }
             is_stripe_counted = true;
             if overrides != row.overrides {
-                cursor.corrections.push((row, overrides));
+                cursor.pending_corrections.push((row, overrides));
             }
         }
     }
@@ -166,7 +166,7 @@ pub(super) fn reconcile_with_disks(
 
 /// Returns the row's corrected overrides and its number of readable shards. A shard that was not
 /// found keeps its override, since its disk may only be temporarily absent.
-fn locate_shards(
+fn compute_corrected_overrides(
     map: &ClusterMap,
     row: &StripeRow,
     shards: &[StoredShard],
@@ -177,7 +177,8 @@ fn locate_shards(
         let holds_shard = |disk: DiskId| {
             let digest = row.digests.get(shard_index.get());
             shards.iter().any(|shard| {
-                (shard.index, shard.disk) == (shard_index, disk) && Some(&shard.digest) == digest
+                (shard.shard_index, shard.disk) == (shard_index, disk)
+                    && Some(&shard.digest) == digest
             })
         };
         let found_disk = shards
@@ -195,7 +196,7 @@ fn locate_shards(
                 totals.moved_shard_count += 1;
                 let home_disk_with_shard = map
                     .home_disk_of(row, shard_index)
-                    .filter(|home| holds_shard(*home));
+                    .filter(|home_disk| holds_shard(*home_disk));
                 if home_disk_with_shard.is_some() {
                     None
                 } else {
@@ -203,12 +204,10 @@ fn locate_shards(
                 }
             }
         };
-        overrides.extend(
-            new_override_disk.map(|new_override_disk| PlacementOverride {
-                index: shard_index,
-                disk: new_override_disk,
-            }),
-        );
+        overrides.extend(new_override_disk.map(|disk| PlacementOverride {
+            index: shard_index,
+            disk,
+        }));
     }
     (overrides, readable_shard_count)
 }
@@ -222,13 +221,13 @@ fn report_unknown_stripes(
     on_mismatch: &mut dyn FnMut(StripeMismatch),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
-    while let Some(first_shard) = shards_on_disks
-        .next_if(|shard| end_stripe_id.is_none_or(|end_stripe_id| shard.stripe < end_stripe_id))
+    while let Some(first_shard) =
+        shards_on_disks.next_if(|shard| end_stripe_id.is_none_or(|end| shard.stripe < end))
     {
-        let mut found_shard_mask = 1u16 << first_shard.index.get();
+        let mut found_shard_mask = 1u16 << first_shard.shard_index.get();
         while let Some(shard) = shards_on_disks.next_if(|shard| shard.stripe == first_shard.stripe)
         {
-            found_shard_mask |= 1 << shard.index.get();
+            found_shard_mask |= 1 << shard.shard_index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
         // Stripes that store metadata backups do not belong to any group in `tables_by_group`, and
@@ -236,22 +235,22 @@ fn report_unknown_stripes(
         let is_from_object_metadata_group =
             (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
         let mut is_known_garbage = true;
-        for (group, tables) in (1..)
+        for (group_id, tables) in (1..)
             .zip(tables_by_group)
             .filter(|_| is_from_object_metadata_group)
         {
-            let result = tables.read(|table| {
+            let is_garbage_result = tables.read(|table| {
                 Ok(!may_hold_stripes_of(table, origin_group)?
-                    || is_garbage(table, first_shard.stripe)?)
+                    || was_garbage_before_backup(table, first_shard.stripe)?)
             });
-            is_known_garbage &= result.map_err(|error| backup_error(group, error))?;
+            is_known_garbage &= is_garbage_result.map_err(|error| backup_error(group_id, error))?;
         }
         if !is_known_garbage {
             totals.newer_stripe_count += 1;
             // Without its row, the stripe's number of data shards is unknown. A readable stripe has
             // no more data shards than the number of shards found, so use that as an upper bound.
             let data_shards_max = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
-            totals.newer_bytes +=
+            totals.newer_stripe_bytes +=
                 data_shards_max * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
             on_mismatch(StripeMismatch::NewerThanBackup(first_shard.stripe));
         }
@@ -259,7 +258,7 @@ fn report_unknown_stripes(
     Ok(())
 }
 
-fn read_page(
+fn read_stripe_row_page(
     table: &dyn crate::table::Table,
     start_after: Option<StripeId>,
 ) -> Result<Vec<StripeRow>, TableError> {
@@ -303,9 +302,9 @@ mod tests {
             }],
             ..ClusterMap::default()
         };
-        let shard_index = |index| ShardIndex::new(index).unwrap();
+        let to_shard_index = |index| ShardIndex::new(index).unwrap();
         let override_at = |index, disk| PlacementOverride {
-            index: shard_index(index),
+            index: to_shard_index(index),
             disk: DiskId(disk),
         };
         let row = StripeRow {
@@ -323,7 +322,7 @@ mod tests {
         };
         let stored_shard = |index: usize, disk, digest_byte: usize| StoredShard {
             stripe: row.id,
-            index: shard_index(index),
+            shard_index: to_shard_index(index),
             digest: Digest([digest_byte as u8; 16]),
             disk: DiskId(disk),
             bytes: 64,
@@ -344,7 +343,8 @@ mod tests {
         shards[4] = stored_shard(4, 40, 4);
         shards.remove(6);
         let mut totals = ComparisonTotals::default();
-        let (overrides, readable_shard_count) = locate_shards(&map, &row, &shards, &mut totals);
+        let (overrides, readable_shard_count) =
+            compute_corrected_overrides(&map, &row, &shards, &mut totals);
         assert_eq!(
             overrides,
             [override_at(1, 91), override_at(4, 40), override_at(6, 60)]

@@ -3,7 +3,7 @@
 
 use super::RestoreError;
 use super::backup_error;
-use crate::raft::{GroupTables, last_applied_id};
+use crate::raft::{GroupTables, last_applied_log_id};
 use crate::table::{TableError, read_increment};
 use std::io::{self, Read};
 use tenfour_metadata_client::backup::{BackupChain, GroupSnapshot};
@@ -21,7 +21,7 @@ pub(super) fn load_tables(
     chain: &BackupChain,
     open_snapshot: &mut OpenSnapshot<'_>,
 ) -> Result<(), RestoreError> {
-    let to_error = |error| backup_error(group.0, error);
+    let to_restore_error = |error| backup_error(group.0, error);
     let mut snapshots_newest_first = Vec::new();
     for backup in chain.backups().rev() {
         let group_snapshot = backup
@@ -38,18 +38,19 @@ pub(super) fn load_tables(
             break;
         }
     }
-    for (backup_number, snapshot, base_index) in snapshots_newest_first.into_iter().rev() {
-        let applied_index = || {
+    for (backup_number, snapshot, increment_base_index) in snapshots_newest_first.into_iter().rev()
+    {
+        let read_applied_index = || {
             tables
-                .read(|table| last_applied_id(table))
+                .read(|table| last_applied_log_id(table))
                 .map(|log_id| log_id.map_or(0, |applied_log_id| applied_log_id.index))
         };
         let result = open_snapshot(backup_number, snapshot)
             .map_err(TableError::Io)
-            .and_then(|mut stream| match base_index {
+            .and_then(|mut stream| match increment_base_index {
                 None => tables.install(&mut *stream).map(drop),
                 Some(base_index)
-                    if (base_index..=snapshot.applied_index).contains(&applied_index()?) =>
+                    if (base_index..=snapshot.applied_index).contains(&read_applied_index()?) =>
                 {
                     read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
                 }
@@ -58,13 +59,13 @@ pub(super) fn load_tables(
                      where the earlier backups end"
                 ))),
             });
-        result.map_err(to_error)?;
-        if applied_index().map_err(to_error)? != snapshot.applied_index {
+        result.map_err(to_restore_error)?;
+        if read_applied_index().map_err(to_restore_error)? != snapshot.applied_index {
             let reason = format!(
                 "backup {backup_number} is inconsistent: the restored metadata does not reach the \
                  Raft log index recorded in the backup's catalogue"
             );
-            return Err(to_error(TableError::Corrupt(reason)));
+            return Err(to_restore_error(TableError::Corrupt(reason)));
         }
     }
     Ok(())

@@ -56,7 +56,7 @@ impl<'a> ReplicaDir<'a> {
     /// Lists the directory. In a mount point, omits `lost+found`, the staging directory and
     /// moved-aside contents.
     fn list_replica_entries(&self) -> Result<Vec<OsString>, RestoreError> {
-        let mut names = list_names(self.dir)?;
+        let mut names = list_in_move_order(self.dir)?;
         if self.is_mount_point {
             let is_restore_dir = |name: &OsString| {
                 name == STAGING_NAME || name.to_string_lossy().starts_with(MOVED_ASIDE_PREFIX)
@@ -81,7 +81,7 @@ impl<'a> ReplicaDir<'a> {
         // An interrupted installation may already have moved some staged entries into the mount
         // point. Those are no longer in the staging directory, so only a name that is in both
         // places is a conflict.
-        let staged_names = list_names(&self.staging_dir())?;
+        let staged_names = list_in_move_order(&self.staging_dir())?;
         Ok(entries.iter().any(|name| staged_names.contains(name)))
     }
 
@@ -106,7 +106,7 @@ impl<'a> ReplicaDir<'a> {
         }
         let staging_dir = self.staging_dir();
         if self.is_mount_point {
-            move_entries(list_names(&staging_dir)?, &staging_dir, self.dir)?;
+            move_entries(list_in_move_order(&staging_dir)?, &staging_dir, self.dir)?;
             fs::remove_dir(&staging_dir).map_err(|error| dir_error(&staging_dir, error))?;
             return sync_dir(self.dir);
         }
@@ -117,7 +117,7 @@ impl<'a> ReplicaDir<'a> {
 
 /// Returns the names in a directory, or an empty list if it does not exist. The list ends with the
 /// identity file and then the marker file, so that `move_entries` moves them last.
-fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
+fn list_in_move_order(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(|error| dir_error(dir, error))?,
@@ -131,11 +131,11 @@ fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
 }
 
 fn move_entries(
-    names: Vec<OsString>,
+    entry_names: Vec<OsString>,
     source_dir: &Path,
     destination_dir: &Path,
 ) -> Result<(), RestoreError> {
-    for name in names {
+    for name in entry_names {
         fs::rename(source_dir.join(&name), destination_dir.join(&name))
             .map_err(|error| dir_error(&source_dir.join(&name), error))?;
         sync_dir(destination_dir)?;

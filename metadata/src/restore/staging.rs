@@ -16,13 +16,13 @@ use super::{
     SurvivingReplica,
 };
 use super::{backup_error, compare, dir_error, load};
-use crate::raft::{GroupTables, last_applied_id, replace_membership};
+use crate::raft::{GroupTables, last_applied_log_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
     cluster_config, cluster_map, cluster_overview, last_fence, pending_fences,
     prepare_restored_state, reset_series_after_restore, resume_fences,
 };
-use crate::store::{Database, ReplicaIdentity};
+use crate::store::{LogDatabase, ReplicaIdentity};
 use crate::table::{Overlay, TableError, TableMut};
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +36,7 @@ use tenfour_types::MetaGroupId;
 
 pub(super) struct StagedReplica {
     dir: PathBuf,
-    database: Arc<Database>,
+    database: Arc<LogDatabase>,
     tables_by_group_id: Vec<GroupTables>,
     /// Maps each child group that has not started yet to its parent.
     unstarted_child_groups: BTreeMap<u16, MetaGroupId>,
@@ -50,14 +50,14 @@ impl StagedReplica {
         source: &RestoreSource<'_>,
     ) -> Result<Self, RestoreError> {
         fs::create_dir_all(dir).map_err(|error| dir_error(dir, error))?;
-        let database = Arc::new(Database::open(&dir.join("log"))?);
+        let database = Arc::new(LogDatabase::open(&dir.join("log"))?);
         let identity = ReplicaIdentity {
-            cluster: source.cluster(),
-            replica: replica_id,
+            cluster_id: source.cluster(),
+            replica_id,
             incarnation: members
                 .get(&replica_id)
                 .map_or(0, |replica| replica.incarnation),
-            index_groups: source.object_metadata_group_count(),
+            object_group_count: source.object_metadata_group_count(),
         };
         identity.create(dir, &database)?;
         let (dir, tables_by_group_id, unstarted_child_groups) =
@@ -68,7 +68,7 @@ impl StagedReplica {
             tables_by_group_id,
             unstarted_child_groups,
         };
-        staged_replica.open_groups_up_to(identity.index_groups)?;
+        staged_replica.open_groups_up_to(identity.object_group_count)?;
         Ok(staged_replica)
     }
 
@@ -82,7 +82,10 @@ impl StagedReplica {
     }
 
     /// Loads the tables from a backup or from a surviving replica.
-    pub(super) fn load(&mut self, source: &mut RestoreSource<'_>) -> Result<(), RestoreError> {
+    pub(super) fn load_from_source(
+        &mut self,
+        source: &mut RestoreSource<'_>,
+    ) -> Result<(), RestoreError> {
         for (group_id, tables) in (0..).zip(&self.tables_by_group_id) {
             match source {
                 RestoreSource::Backup {
@@ -91,17 +94,17 @@ impl StagedReplica {
                 } => {
                     load::load_tables(MetaGroupId(group_id), tables, chain, &mut **open_snapshot)?;
                 }
-                RestoreSource::Replica(survivor) => survivor.copy_to(group_id, tables)?,
+                RestoreSource::Replica(survivor) => survivor.copy_group_to(group_id, tables)?,
             }
         }
         match source {
             RestoreSource::Backup { .. } => Ok(()),
-            RestoreSource::Replica(survivor) => self.load_split_groups(survivor),
+            RestoreSource::Replica(survivor) => self.load_child_groups(survivor),
         }
     }
 
     /// Loads the child groups that the restored group 0 lists.
-    fn load_split_groups(&mut self, survivor: &SurvivingReplica) -> Result<(), RestoreError> {
+    fn load_child_groups(&mut self, survivor: &SurvivingReplica) -> Result<(), RestoreError> {
         let Some(cluster_tables) = self.tables_by_group_id.first() else {
             return Ok(());
         };
@@ -150,15 +153,15 @@ impl StagedReplica {
     ) -> Result<(), RestoreError> {
         let (restored_backup, earlier_backups) = match source {
             RestoreSource::Backup { chain, .. } => (
-                Some(backup_info(chain.newest())),
-                chain.earlier().iter().map(backup_info).collect(),
+                Some(backup_info(chain.newest_backup())),
+                chain.earlier_backups().iter().map(backup_info).collect(),
             ),
             RestoreSource::Replica(_) => (None, Vec::new()),
         };
         // A fence is a numbered change that group 0 forwards to all other groups. Collect each
         // group's last committed fence, so that forwarding can resume after it. This is needed only
         // for a surviving replica. In a backup, all groups are at the same fence.
-        let mut last_fences = Vec::new();
+        let mut last_fence_by_group = Vec::new();
         let started_groups = (0..)
             .zip(&self.tables_by_group_id)
             .skip(1)
@@ -167,7 +170,7 @@ impl StagedReplica {
             let fence_number = tables
                 .read(|table| last_fence(table))
                 .map_err(|error| backup_error(group_id, error))?;
-            last_fences.push((MetaGroupId(group_id), fence_number));
+            last_fence_by_group.push((MetaGroupId(group_id), fence_number));
         }
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -187,8 +190,8 @@ impl StagedReplica {
                         lagging_group = object_groups.last().copied();
                         return Ok(overlay.into_changes());
                     }
-                    lagging_group = match resume_fences(&mut overlay, &last_fences)? {
-                        None => self.restore_child_fence_positions(&mut overlay)?,
+                    lagging_group = match resume_fences(&mut overlay, &last_fence_by_group)? {
+                        None => self.resume_child_fences(&mut overlay)?,
                         lagging_group => lagging_group,
                     };
                     prepare_restored_state(&mut overlay, used_ids, restored_backup.clone(), now_s)?;
@@ -196,8 +199,8 @@ impl StagedReplica {
                 }
                 Ok(overlay.into_changes())
             });
-            if let Some(group_id) = lagging_group {
-                return Err(RestoreError::SurvivorLagging(group_id));
+            if let Some(lagging_group_id) = lagging_group {
+                return Err(RestoreError::SurvivorLagging(lagging_group_id));
             }
             let result = table_changes
                 .and_then(|changes| tables.commit(changes))
@@ -210,7 +213,7 @@ impl StagedReplica {
     /// Makes group 0 resume forwarding fences to each unstarted child after the fence that created
     /// that child. That fence is looked up in the parent's pending fences. Returns the first group
     /// for which this fails, if any.
-    fn restore_child_fence_positions(
+    fn resume_child_fences(
         &self,
         cluster_tables: &mut dyn TableMut,
     ) -> Result<Option<MetaGroupId>, TableError> {
@@ -237,10 +240,10 @@ impl StagedReplica {
     }
 
     /// Compares the stripe metadata with the shards found on the disks, and corrects the recorded
-    /// location of any shard that has moved. Skips the comparison if `shards` is `None`.
+    /// location of any shard that has moved. Skips the comparison if `shards_on_disks` is `None`.
     pub(super) fn reconcile_with_disks(
         &self,
-        shards: Option<&mut dyn Iterator<Item = StoredShard>>,
+        shards_on_disks: Option<&mut dyn Iterator<Item = StoredShard>>,
         on_mismatch: &mut dyn FnMut(StripeMismatch),
     ) -> Result<ComparisonTotals, RestoreError> {
         let mut totals = ComparisonTotals::default();
@@ -254,14 +257,14 @@ impl StagedReplica {
         totals.config = cluster_tables
             .read(|table| cluster_config(table))
             .map_err(|error| backup_error(0, error))?;
-        let Some(shards) = shards else {
+        let Some(shards_on_disks) = shards_on_disks else {
             return Ok(totals);
         };
-        let mut shards = shards.peekable();
+        let mut shards_on_disks = shards_on_disks.peekable();
         compare::reconcile_with_disks(
             object_group_tables,
             &current_map,
-            &mut shards,
+            &mut shards_on_disks,
             on_mismatch,
             &mut totals,
         )?;
@@ -280,7 +283,7 @@ impl StagedReplica {
                 continue;
             }
             let last_applied = tables
-                .read(|table| last_applied_id(table))
+                .read(|table| last_applied_log_id(table))
                 .map_err(|error| backup_error(group_id, error))?;
             let no_applied_entry_error =
                 || TableError::Corrupt("the restored tables have no applied log entry".into());
@@ -305,7 +308,7 @@ fn backup_info(backup: &Backup) -> BackupInfo {
     BackupInfo {
         number: catalogue.number,
         taken_ms: catalogue.created_ms,
-        bytes: catalogue.bytes(),
+        bytes: catalogue.total_bytes(),
         applied_indexes: catalogue
             .snapshots
             .iter()

@@ -5,7 +5,7 @@
 use super::*;
 use crate::raft::{GroupTables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId};
-use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
 use crate::state::pending_fences;
 use openraft::EntryPayload;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterResponse, Envelope, IndexQuery,
     Precondition,
 };
-use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
     Body, BucketName, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, ObjectKey,
@@ -44,7 +44,8 @@ enum SplitProgress {
 }
 
 async fn connect(address: SocketAddr) -> Metadata {
-    let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![address]);
+    let config =
+        MetadataClientOptions::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![address]);
     let started_at = Instant::now();
     loop {
         match Metadata::connect(config.clone()).await {
@@ -88,7 +89,7 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
         };
         let envelope = Envelope {
             id: command_ticket.id(),
-            config: metadata.config().version,
+            config_version: metadata.config().version,
             command,
         };
         metadata.commit(group, envelope).await.unwrap().unwrap();
@@ -121,11 +122,11 @@ async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
 /// A stopped replica's database, to which tests append log entries directly.
 struct StoppedReplica {
     dir: PathBuf,
-    database: Arc<Database>,
+    database: Arc<LogDatabase>,
 }
 
 impl StoppedReplica {
-    fn tables(&self, group: MetaGroupId) -> GroupTables {
+    fn open_tables(&self, group: MetaGroupId) -> GroupTables {
         GroupTables::open(group.0, &self.database, &self.dir).unwrap()
     }
 
@@ -144,7 +145,7 @@ impl StoppedReplica {
         let append_entry = |envelope: &T| {
             last_log_id = LogId::new(last_log_id.leader_id, last_log_id.index + 1);
             let mut batch_builder = BatchBuilder::new();
-            assert!(batch_builder.push(&postcard::to_stdvec(envelope).unwrap()));
+            assert!(batch_builder.try_push(&postcard::to_stdvec(envelope).unwrap()));
             let entry = Entry {
                 log_id: last_log_id,
                 payload: EntryPayload::Normal(batch_builder.build()),
@@ -177,8 +178,8 @@ impl StoppedReplica {
         ];
         let commands = commands.map(|command| ClusterEnvelope { id: None, command });
         let entries = self.append_to_log(MetaGroupId(0), &commands);
-        let cluster_tables = self.tables(MetaGroupId(0));
-        cluster_tables.apply(entries).unwrap();
+        let cluster_tables = self.open_tables(MetaGroupId(0));
+        cluster_tables.apply_entries(entries).unwrap();
         let fences = cluster_tables
             .read(|table| pending_fences(table, PARENT_GROUP, 100))
             .unwrap();
@@ -187,31 +188,31 @@ impl StoppedReplica {
                 lease: LeaseId(0),
                 sequence: fence_number,
             },
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence {
                 number: fence_number,
                 fence,
             },
         };
-        let fences: Vec<_> = fences.into_iter().map(to_envelope).collect();
+        let fence_envelopes: Vec<_> = fences.into_iter().map(to_envelope).collect();
         assert!(
-            fences.len() >= 2,
+            fence_envelopes.len() >= 2,
             "expected fences for the start of the split and for the division of keys"
         );
         if progress == SplitProgress::NotReceived {
             return self.database.flush_and_sync().unwrap();
         }
         let (parent_tables, entries) = (
-            self.tables(PARENT_GROUP),
-            self.append_to_log(PARENT_GROUP, &fences),
+            self.open_tables(PARENT_GROUP),
+            self.append_to_log(PARENT_GROUP, &fence_envelopes),
         );
         if progress == SplitProgress::AppliedWithCopy {
-            let child_tables = self.tables(CHILD_GROUP);
+            let child_tables = self.open_tables(CHILD_GROUP);
             copy_tables(&parent_tables, &child_tables).unwrap();
             child_tables.checkpoint().unwrap();
         }
         if progress != SplitProgress::InLog {
-            parent_tables.apply(entries).unwrap();
+            parent_tables.apply_entries(entries).unwrap();
             parent_tables.checkpoint().unwrap();
         }
         self.database.flush_and_sync().unwrap();
@@ -234,9 +235,9 @@ fn restore_from_survivor(
     )]);
     let input = RestoreInput {
         source: RestoreSource::Replica(&survivor),
-        other_replicas: &BTreeMap::new(),
+        other_replica_addresses: &BTreeMap::new(),
         used_ids: &UsedIds::default(),
-        shards: Some(&mut std::iter::empty()),
+        shards_on_disks: Some(&mut std::iter::empty()),
         on_mismatch: &mut |_| {
             panic!("a stripe mismatch was reported, although the test writes no stripes")
         },
@@ -255,7 +256,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         let dir = tempfile::tempdir().unwrap();
         let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
         let replica_addresses = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &replica_addresses, &old_dir).await;
+        let server = start_test_replica(1, &replica_addresses, &old_dir).await;
         let metadata = connect(replica_addresses[&1]).await;
         let bucket_name = BucketName::new("bucket").unwrap();
         let command = ClusterCommand::CreateBucket {
@@ -276,7 +277,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         let address = replica_addresses[&1];
         let (survivor_dir, destination_dir) = (old_dir.join("1"), new_dir.join("1"));
         let restore_task = tokio::task::spawn_blocking(move || {
-            let database = Arc::new(Database::open(&survivor_dir.join("log")).unwrap());
+            let database = Arc::new(LogDatabase::open(&survivor_dir.join("log")).unwrap());
             StoppedReplica {
                 dir: survivor_dir.clone(),
                 database,
@@ -298,13 +299,13 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         }
         result.unwrap_or_else(|error| panic!("{progress:?}: {error}"));
 
-        let server = start(1, &replica_addresses, &new_dir).await;
+        let server = start_test_replica(1, &replica_addresses, &new_dir).await;
         let metadata = connect(address).await;
         let started_at = Instant::now();
         // Wait until the split has completed.
         while let ClusterResponse::Splits(splits) =
             metadata.cluster_query(ClusterQuery::Splits).await.unwrap()
-            && let Some(split) = splits.current
+            && let Some(split) = splits.current_split
         {
             assert_ne!(split.phase, SplitPhase::Copying, "{progress:?}");
             assert!(started_at.elapsed() < TIMEOUT, "{progress:?}: {split:?}");
@@ -327,26 +328,29 @@ async fn unstarted_split_group_is_restored_from_survivor() {
 async fn survivor_reports_backups_recorded_only_in_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let replica_addresses = BTreeMap::from([(1, free_address())]);
-    let server = start(1, &replica_addresses, dir.path()).await;
+    let server = start_test_replica(1, &replica_addresses, dir.path()).await;
     drop(connect(replica_addresses[&1]).await);
     server.shutdown().await;
     let replica_dir = dir.path().join("1");
     let backups_task = tokio::task::spawn_blocking(move || {
-        let database = Arc::new(Database::open(&replica_dir.join("log")).unwrap());
+        let database = Arc::new(LogDatabase::open(&replica_dir.join("log")).unwrap());
         let replica = StoppedReplica {
             dir: replica_dir.clone(),
             database,
         };
-        let start_backup = |last_known_number| ClusterEnvelope {
+        let start_backup_command = |last_known_number| ClusterEnvelope {
             id: None,
             command: ClusterCommand::StartBackup { last_known_number },
         };
-        replica.append_to_log(MetaGroupId(0), &[start_backup(0), start_backup(1)]);
+        replica.append_to_log(
+            MetaGroupId(0),
+            &[start_backup_command(0), start_backup_command(1)],
+        );
         replica.database.flush_and_sync().unwrap();
         drop(replica);
         SurvivingReplica::open(&replica_dir, CLUSTER)
             .unwrap()
-            .backups()
+            .read_backup_catalog()
             .unwrap()
     });
     assert_eq!(backups_task.await.unwrap().last_started_number, 2);

@@ -12,7 +12,7 @@ use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
 use crate::server::cluster::{ClusterGroupState, LastHeartbeat};
 use crate::server::leader::detector::{HeartbeatTimeouts, detect};
 use crate::state::{pending_fences, query_object_group};
-use crate::store::{Database, StoreError};
+use crate::store::{LogDatabase, StoreError};
 use crate::table::{FjallStore, RowVisitor, ScanControl, Space, Table, TableError, write_snapshot};
 use openraft::CommittedLeaderId;
 use openraft::entry::EntryPayload;
@@ -41,9 +41,9 @@ pub struct MeasuredResponse<A> {
     /// Time to read and encode the response.
     pub elapsed: Duration,
     /// Number of rows accessed, including lookups of missing rows.
-    pub rows: u64,
+    pub row_count: u64,
     /// Encoded size of the response.
-    pub bytes: u64,
+    pub response_bytes: u64,
 }
 
 impl<A: Serialize> MeasuredResponse<A> {
@@ -55,7 +55,7 @@ impl<A: Serialize> MeasuredResponse<A> {
             Instant::now(),
             CountingTable {
                 table,
-                rows: Cell::new(0),
+                row_count: Cell::new(0),
             },
         );
         let response = run_query(&counting_table)?;
@@ -63,8 +63,8 @@ impl<A: Serialize> MeasuredResponse<A> {
         Ok(Self {
             response,
             elapsed: started_at.elapsed(),
-            rows: counting_table.rows.get(),
-            bytes: encoded_bytes,
+            row_count: counting_table.row_count.get(),
+            response_bytes: encoded_bytes,
         })
     }
 }
@@ -72,12 +72,12 @@ impl<A: Serialize> MeasuredResponse<A> {
 /// A table wrapper that counts row accesses.
 struct CountingTable<'a> {
     table: &'a dyn Table,
-    rows: Cell<u64>,
+    row_count: Cell<u64>,
 }
 
 impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
-        self.rows.set(self.rows.get() + 1);
+        self.row_count.set(self.row_count.get() + 1);
         self.table.get(space, key)
     }
 
@@ -91,7 +91,7 @@ impl Table for CountingTable<'_> {
             space,
             start,
             &mut |key, value| -> Result<ScanControl, TableError> {
-                self.rows.set(self.rows.get() + 1);
+                self.row_count.set(self.row_count.get() + 1);
                 visit(key, value)
             },
         )
@@ -110,8 +110,8 @@ impl ObjectGroup {
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
-    pub fn apply(&mut self, commands: &[Envelope<IndexCommand>]) -> io::Result<Duration> {
-        self.0.apply(commands)
+    pub fn apply_commands(&mut self, commands: &[Envelope<IndexCommand>]) -> io::Result<Duration> {
+        self.0.apply_envelopes(commands)
     }
 
     /// Returns the path of the group's tables within `dir`.
@@ -120,7 +120,7 @@ impl ObjectGroup {
     }
 
     pub fn last_applied_index(&self) -> u64 {
-        self.0.last_applied_log_id.map_or(0, |last| last.index)
+        self.0.last_applied_log_id.map_or(0, |log_id| log_id.index)
     }
 
     /// Makes all applied entries durable.
@@ -153,8 +153,8 @@ impl ObjectGroup {
         Ok(MeasuredResponse {
             response: (),
             elapsed: started_at.elapsed(),
-            rows: summary.rows,
-            bytes: summary.bytes,
+            row_count: summary.row_count,
+            response_bytes: summary.stream_bytes,
         })
     }
 }
@@ -171,7 +171,8 @@ pub struct ClusterGroup {
 impl ClusterGroup {
     /// Opens the tables in `dir`, or creates empty ones.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let log_database = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
+        let log_database =
+            Arc::new(LogDatabase::open(&dir.join("log")).map_err(StoreError::into_io_error)?);
         let tables = GroupTables::open(0, &log_database, dir).map_err(io::Error::other)?;
         let group_state = GroupState::open(MetaGroupId(0), tables, dir)?;
         let leader_state = ClusterGroupState::new(
@@ -187,13 +188,13 @@ impl ClusterGroup {
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
-    pub fn apply(&mut self, commands: &[ClusterCommand]) -> io::Result<Duration> {
+    pub fn apply_commands(&mut self, commands: &[ClusterCommand]) -> io::Result<Duration> {
         let to_envelope = |command: &ClusterCommand| ClusterEnvelope {
             id: None,
             command: command.clone(),
         };
         self.group_state
-            .apply(&commands.iter().map(to_envelope).collect::<Vec<_>>())
+            .apply_envelopes(&commands.iter().map(to_envelope).collect::<Vec<_>>())
     }
 
     /// Applies the pending fences to `object_group`, as the leader would. A fence is a change that
@@ -213,14 +214,14 @@ impl ClusterGroup {
                 lease: LeaseId(0),
                 sequence: fence_number,
             },
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence {
                 number: fence_number,
                 fence,
             },
         };
-        object_group.apply(&fences.into_iter().map(to_envelope).collect::<Vec<_>>())?;
-        self.apply(&[ClusterCommand::FenceDone {
+        object_group.apply_commands(&fences.into_iter().map(to_envelope).collect::<Vec<_>>())?;
+        self.apply_commands(&[ClusterCommand::FenceDone {
             group: OBJECT_GROUP_ID,
             number: last_fence_number,
         }])
@@ -319,9 +320,11 @@ struct GroupState {
 }
 
 impl GroupState {
-    fn open(id: MetaGroupId, tables: GroupTables, dir: &Path) -> io::Result<Self> {
-        let state_machine = StateMachine::open(id, tables, dir).map_err(io::Error::other)?;
-        let last_applied_log_id = state_machine.last_applied().map_err(io::Error::other)?;
+    fn open(group: MetaGroupId, tables: GroupTables, dir: &Path) -> io::Result<Self> {
+        let state_machine = StateMachine::open(group, tables, dir).map_err(io::Error::other)?;
+        let last_applied_log_id = state_machine
+            .last_applied_log_id()
+            .map_err(io::Error::other)?;
         Ok(Self {
             state_machine,
             last_applied_log_id,
@@ -330,11 +333,11 @@ impl GroupState {
 
     /// Applies commands as log entries, and returns the time taken. The new entries continue from
     /// the last applied entry, in the same term.
-    fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
+    fn apply_envelopes(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
         let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|entry_envelopes| {
             let mut batch_builder = BatchBuilder::new();
             for envelope in entry_envelopes {
-                if !batch_builder.push(&encode(envelope).map_err(io::Error::other)?) {
+                if !batch_builder.try_push(&encode(envelope).map_err(io::Error::other)?) {
                     return Err(io::Error::other(
                         "the commands exceed the maximum log entry size",
                     ));
@@ -342,8 +345,8 @@ impl GroupState {
             }
             let (leader_id, last_index) = self
                 .last_applied_log_id
-                .map_or((CommittedLeaderId::new(1, 1), 0), |last| {
-                    (last.leader_id, last.index)
+                .map_or((CommittedLeaderId::new(1, 1), 0), |log_id| {
+                    (log_id.leader_id, log_id.index)
                 });
             let log_id = LogId::new(leader_id, last_index + 1);
             self.last_applied_log_id = Some(log_id);
@@ -357,16 +360,16 @@ impl GroupState {
         let replies = self
             .state_machine
             .tables()
-            .apply(entries)
+            .apply_entries(entries)
             .map_err(io::Error::other)?;
         let elapsed = started_at.elapsed();
-        replies.into_iter().try_for_each(check_replies)?;
+        replies.into_iter().try_for_each(ensure_none_rejected)?;
         Ok(elapsed)
     }
 }
 
 /// Fails if any command was rejected, since that would invalidate the measurement.
-fn check_replies(replies: Replies) -> io::Result<()> {
+fn ensure_none_rejected(replies: Replies) -> io::Result<()> {
     match replies {
         Replies::None => Ok(()),
         Replies::Index(replies) => replies

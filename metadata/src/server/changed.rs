@@ -18,18 +18,18 @@ const EXAMINED_FENCES_MAX: usize = 64;
 /// The parts of group 0's state that may have changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ChangedParts {
-    pub(super) map: bool,
-    pub(super) config: bool,
+    pub(super) is_map_changed: bool,
+    pub(super) is_config_changed: bool,
 }
 
 impl ChangedParts {
     const NOTHING: Self = Self {
-        map: false,
-        config: false,
+        is_map_changed: false,
+        is_config_changed: false,
     };
     pub(super) const ALL: Self = Self {
-        map: true,
-        config: true,
+        is_map_changed: true,
+        is_config_changed: true,
     };
 
     /// Returns what may have changed between the overviews `previous` and `current`. `table` must
@@ -39,14 +39,15 @@ impl ChangedParts {
         current: &ClusterOverview,
         table: &dyn Table,
     ) -> Result<Self, TableError> {
-        let (previous_fence, current_fence) =
+        let (previous_fence_number, current_fence_number) =
             (previous.last_fence_number, current.last_fence_number);
         // A different `state_mark` or a lower fence number means that the state was bootstrapped or
         // restored. The fences do not show what that changed.
-        if previous.state_mark != current.state_mark || previous_fence > current_fence {
+        if previous.state_mark != current.state_mark || previous_fence_number > current_fence_number
+        {
             return Ok(Self::ALL);
         }
-        if previous_fence == current_fence {
+        if previous_fence_number == current_fence_number {
             return Ok(Self::NOTHING);
         }
         // Fences can be read only through `pending_fences`, which lists those that a given group
@@ -54,23 +55,26 @@ impl ChangedParts {
         let lagging_groups = current
             .committed_fences
             .iter()
-            .filter(|(_, committed_fence)| *committed_fence <= previous_fence);
+            .filter(|(_, committed_fence_number)| *committed_fence_number <= previous_fence_number);
         let Some((lagging_group, _)) =
-            lagging_groups.max_by_key(|(_, committed_fence)| *committed_fence)
+            lagging_groups.max_by_key(|(_, committed_fence_number)| *committed_fence_number)
         else {
             return Ok(Self::ALL);
         };
         let fences = pending_fences(table, *lagging_group, EXAMINED_FENCES_MAX)?;
         if fences
             .last()
-            .is_none_or(|(number, _)| *number < current_fence)
+            .is_none_or(|(number, _)| *number < current_fence_number)
         {
             return Ok(Self::ALL);
         }
         let mut changed_parts = Self::NOTHING;
-        for (_, fence) in fences.iter().filter(|(number, _)| *number > previous_fence) {
-            changed_parts.map |= matches!(fence, Fence::Epoch(_));
-            changed_parts.config |= matches!(fence, Fence::Config(_));
+        for (_, fence) in fences
+            .iter()
+            .filter(|(number, _)| *number > previous_fence_number)
+        {
+            changed_parts.is_map_changed |= matches!(fence, Fence::Epoch(_));
+            changed_parts.is_config_changed |= matches!(fence, Fence::Config(_));
         }
         Ok(changed_parts)
     }
@@ -122,15 +126,15 @@ mod tests {
         let (nothing_changed, all_changed) = (ChangedParts::NOTHING, ChangedParts::ALL);
         let (only_map_changed, only_config_changed) = (
             ChangedParts {
-                map: true,
+                is_map_changed: true,
                 ..nothing_changed
             },
             ChangedParts {
-                config: true,
+                is_config_changed: true,
                 ..nothing_changed
             },
         );
-        let steps = [
+        let commands_and_expected_changes = [
             (
                 ClusterCommand::RaiseLevel {
                     level: Level::NEWEST,
@@ -151,7 +155,7 @@ mod tests {
                 only_map_changed,
             ),
         ];
-        for (command, expected) in steps {
+        for (command, expected) in commands_and_expected_changes {
             let previous_map_and_config = (
                 cluster_map(&table).unwrap(),
                 cluster_config(&table).unwrap(),
@@ -169,11 +173,12 @@ mod tests {
             .unwrap();
             assert_eq!(changed_parts, expected, "{command:?}");
             assert!(
-                changed_parts.map || previous_map_and_config.0 == cluster_map(&table).unwrap(),
+                changed_parts.is_map_changed
+                    || previous_map_and_config.0 == cluster_map(&table).unwrap(),
                 "{command:?}"
             );
             assert!(
-                changed_parts.config
+                changed_parts.is_config_changed
                     || previous_map_and_config.1 == cluster_config(&table).unwrap(),
                 "{command:?}"
             );

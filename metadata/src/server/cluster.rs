@@ -13,7 +13,7 @@ use crate::server::repair_rate::RepairRate;
 use crate::state::{
     ClusterOverview, cluster_config, cluster_config_from_base, cluster_map, cluster_overview,
     config_page, config_updates, key_slots_batch, last_backup_before_restore, load_backup_series,
-    load_backups, load_locations, load_splits, rebalance_rate, removed_ids, was_removed,
+    load_backups, load_locations, load_splits, rebalance_rate, removed_ids, was_any_id_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -46,7 +46,7 @@ pub(super) struct ClusterView {
     pub(super) rebalance_rate: RebalanceRate,
     pub(super) splits: SplitStatus,
     /// The replicas that host each metadata group; `None` if every replica hosts all groups.
-    pub(super) locations: Option<GroupLocations>,
+    pub(super) group_locations: Option<GroupLocations>,
 }
 
 /// The version numbers and counters of group 0's state that subscribers can watch (see
@@ -54,12 +54,12 @@ pub(super) struct ClusterView {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct WatchedVersions {
     pub(super) map_epoch: Epoch,
-    pub(super) config: ConfigVersion,
+    pub(super) config_version: ConfigVersion,
     /// Group 0 forwards changes to the other metadata groups as numbered fences. This is the number
     /// of the last fence that all of them have committed.
-    pub(super) last_completed_fence: u64,
+    pub(super) last_completed_fence_number: u64,
     /// Sequence number of the most recent scrub request.
-    pub(super) last_scrub_request: u64,
+    pub(super) last_scrub_request_number: u64,
 }
 
 /// A node's most recent heartbeat.
@@ -105,7 +105,7 @@ pub(super) struct ClusterGroupState {
     pub(super) feature_levels: FeatureLevels,
     /// Signalled on the leader when a client sends [`ClusterQuery::RefreshTime`] to have the
     /// current time committed.
-    pub(super) time_requested: Notify,
+    pub(super) time_update_requested: Notify,
 }
 
 impl ClusterGroupState {
@@ -130,7 +130,7 @@ impl ClusterGroupState {
             suspect_after,
             out_after,
             feature_levels,
-            time_requested: Notify::new(),
+            time_update_requested: Notify::new(),
         }
     }
 
@@ -208,16 +208,16 @@ impl ClusterGroupState {
                 ClusterResponse::BackupsBeforeRestore(last_backup_before_restore(table)?)
             }
             ClusterQuery::WasRemoved { node } => {
-                ClusterResponse::WasRemoved(was_removed(table, node, &[])?)
+                ClusterResponse::WasRemoved(was_any_id_removed(table, node, &[])?)
             }
             ClusterQuery::RemovedIds => {
                 let (nodes, disks) = removed_ids(table)?;
                 ClusterResponse::RemovedIds { nodes, disks }
             }
             ClusterQuery::Splits => ClusterResponse::Splits(view.splits.clone()),
-            ClusterQuery::Locations => ClusterResponse::Locations(view.locations.clone()),
+            ClusterQuery::Locations => ClusterResponse::Locations(view.group_locations.clone()),
             ClusterQuery::RefreshTime => {
-                self.time_requested.notify_one();
+                self.time_update_requested.notify_one();
                 ClusterResponse::TimeRequested
             }
             ClusterQuery::Rebalancing => {
@@ -255,7 +255,7 @@ impl ClusterGroupState {
                         .iter()
                         .filter(|(node, _)| view.map.nodes.contains_key(node))
                 };
-                let silent_ms = member_heartbeats().map(|(node, heartbeat)| {
+                let node_silence_ms = member_heartbeats().map(|(node, heartbeat)| {
                     (*node, heartbeat.received_at.elapsed().as_millis() as u64)
                 });
                 let is_suspect = |(node, heartbeat): &(&NodeId, &LastHeartbeat)| {
@@ -271,7 +271,7 @@ impl ClusterGroupState {
                     map: Arc::clone(&view.map),
                     leases: view.overview.leases.clone(),
                     fences_pending: view.overview.groups_with_pending_fences.clone(),
-                    node_silence_ms: silent_ms.collect(),
+                    node_silence_ms: node_silence_ms.collect(),
                     suspected_nodes: member_heartbeats()
                         .filter(is_suspect)
                         .map(|(node, _)| *node)
@@ -345,16 +345,21 @@ impl ClusterGroupState {
             }
             None => ChangedParts::ALL,
         };
-        let map = match previous_view.as_ref().filter(|_| !changed_parts.map) {
+        let map = match previous_view
+            .as_ref()
+            .filter(|_| !changed_parts.is_map_changed)
+        {
             Some(previous_view) => Arc::clone(&previous_view.map),
             None => cluster_map(table)?,
         };
         let config = match &previous_view {
-            Some(previous_view) if !changed_parts.config => Arc::clone(&previous_view.config),
+            Some(previous_view) if !changed_parts.is_config_changed => {
+                Arc::clone(&previous_view.config)
+            }
             Some(previous_view) => cluster_config_from_base(table, &previous_view.config)?,
             None => cluster_config(table)?,
         };
-        let (rebalance_limits, splits, locations) = (
+        let (rebalance_limits, splits, group_locations) = (
             rebalance_rate(table)?,
             load_splits(table)?,
             load_locations(table)?,
@@ -366,17 +371,17 @@ impl ClusterGroupState {
             overview,
             rebalance_rate: rebalance_limits,
             splits,
-            locations,
+            group_locations,
         });
         // Update the history before publishing the view, since clients that learn of a new version
         // immediately request the deltas that lead to it.
         let mut delta_history = self.delta_history.lock();
-        let cached_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
-        if cached_view
+        let newest_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
+        if newest_view
             .as_ref()
             .is_none_or(|newest_cached| newest_cached.applied_log_index < applied_index)
         {
-            if let Some(newest_cached) = cached_view {
+            if let Some(newest_cached) = newest_view {
                 delta_history.record_map_change(&newest_cached.map, &view.map);
                 if view.overview.feature_level < CONFIG_ENTRIES_LEVEL {
                     delta_history.record_config_change(&newest_cached.config, &view.config);
@@ -395,7 +400,7 @@ impl ClusterGroupState {
     /// Notifies the subscribers whenever an applied entry changes one of the [`WatchedVersions`].
     /// Runs until the group stops.
     pub(super) async fn publish_applied_versions(self: Arc<Self>) {
-        let mut applied_index_rx = self.state_machine.subscribe_applied();
+        let mut applied_index_rx = self.state_machine.subscribe_applied_index();
         loop {
             let group_state = Arc::clone(&self);
             let view_result =
@@ -412,9 +417,9 @@ impl ClusterGroupState {
                     .min();
                 let versions = WatchedVersions {
                     map_epoch: view.map.epoch,
-                    config: view.config.version,
-                    last_completed_fence: min_committed_fence.unwrap_or(0),
-                    last_scrub_request: view.overview.last_scrub_request,
+                    config_version: view.config.version,
+                    last_completed_fence_number: min_committed_fence.unwrap_or(0),
+                    last_scrub_request_number: view.overview.last_scrub_request,
                 };
                 self.versions_tx.send_if_modified(|current_versions| {
                     std::mem::replace(current_versions, versions) != versions

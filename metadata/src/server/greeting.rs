@@ -6,23 +6,23 @@ use crate::server::ReplicaCore;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tenfour_metadata_client::net::{
-    ExpectedPeer, FrameKind, Identity as LinkIdentity, Link, LinkError,
+    ExpectedPeer, FrameKind, Link, LinkError, LocalIdentity as LinkIdentity,
 };
 use tenfour_types::{HostPort, Scaled};
 
-pub(super) const GREET_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Delay before retrying an unresponsive replica.
-pub(super) const GREET_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const IDENTIFY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A replica's response to an `Identify` request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     /// Whether the replica belongs to a bootstrapped cluster.
     pub(crate) is_bootstrapped: bool,
-    pub(crate) index_group_count: u16,
+    pub(crate) object_group_count: u16,
     /// The replica id and incarnation of each known member of the cluster configuration group
     /// (group 0). An incarnation is a random id that changes when a member's database is recreated.
-    pub(crate) members: Vec<(u64, u128)>,
+    pub(crate) member_ids_and_incarnations: Vec<(u64, u128)>,
 }
 
 pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
@@ -31,8 +31,8 @@ pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
     let membership = metrics.membership_config.membership();
     Greeting {
         is_bootstrapped: metrics.last_log_index.is_some(),
-        index_group_count: core.startup_object_groups().count() as u16,
-        members: membership
+        object_group_count: core.startup_object_groups().count() as u16,
+        member_ids_and_incarnations: membership
             .nodes()
             .map(|(id, replica)| (*id, replica.incarnation))
             .collect(),
@@ -41,7 +41,7 @@ pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
 
 /// The id, incarnation and greeting of the replica that responded at an address.
 pub(super) struct PeerGreeting {
-    pub(super) id: u64,
+    pub(super) replica_id: u64,
     pub(super) incarnation: u128,
     pub(super) greeting: Greeting,
 }
@@ -61,7 +61,12 @@ pub(super) async fn fetch_greeting(
 async fn fetch_greeting_on_link(link: &Link) -> Result<PeerGreeting, LinkError> {
     let connection = link.get_or_connect().await?;
     let response = connection
-        .request_with_timeout(GREET_TIMEOUT.scaled(), FrameKind::Identify, 0, |_| Ok(()))
+        .request_with_timeout(
+            IDENTIFY_TIMEOUT.scaled(),
+            FrameKind::Identify,
+            0,
+            |_| Ok(()),
+        )
         .await?;
     let decode_error = || {
         LinkError::WrongPeer(
@@ -71,7 +76,7 @@ async fn fetch_greeting_on_link(link: &Link) -> Result<PeerGreeting, LinkError> 
     };
     let greeting = response.decode().ok_or_else(decode_error)?;
     Ok(PeerGreeting {
-        id: connection.replica_id,
+        replica_id: connection.replica_id,
         incarnation: connection.incarnation,
         greeting,
     })
@@ -86,11 +91,12 @@ pub(super) async fn wait_for_greeting(identity: &LinkIdentity, address: &HostPor
     loop {
         match fetch_greeting_on_link(&link).await {
             Ok(PeerGreeting { greeting, .. })
-                if !greeting.is_bootstrapped || !greeting.members.is_empty() =>
+                if !greeting.is_bootstrapped
+                    || !greeting.member_ids_and_incarnations.is_empty() =>
             {
                 return greeting;
             }
-            _ => tokio::time::sleep(GREET_RETRY_INTERVAL).await,
+            _ => tokio::time::sleep(IDENTIFY_RETRY_INTERVAL).await,
         }
     }
 }

@@ -140,7 +140,7 @@ mod tests {
     use tenfour_placement::{Node, NodeState};
     use tenfour_types::{BucketId, BucketName, NodeId};
 
-    fn map(epoch: u64) -> ClusterMap {
+    fn map_at_epoch(epoch: u64) -> ClusterMap {
         let make_node = |id: u32| {
             let state = if u64::from(id) == epoch % 200 {
                 NodeState::Down
@@ -168,15 +168,18 @@ mod tests {
     fn history_returns_map_deltas_only_for_recent_epochs() {
         let mut history = DeltaHistory::default();
         for epoch in 1..=50 {
-            history.record_map_change(&map(epoch - 1), &map(epoch));
-            history.record_map_change(&map(epoch), &map(epoch));
+            history.record_map_change(&map_at_epoch(epoch - 1), &map_at_epoch(epoch));
+            history.record_map_change(&map_at_epoch(epoch), &map_at_epoch(epoch));
         }
         for epoch in [40, 45, 49] {
             let deltas = history
                 .map_deltas_since(Epoch(epoch))
                 .expect("a recent epoch must be in the history");
             let deltas = deltas.iter().map(AsRef::as_ref);
-            assert_eq!(MapDelta::apply_all(deltas, &map(epoch)), Ok(map(50)));
+            assert_eq!(
+                MapDelta::apply_all(deltas, &map_at_epoch(epoch)),
+                Ok(map_at_epoch(50))
+            );
         }
         assert_eq!(
             history.map_deltas_since(Epoch(50)),
@@ -188,7 +191,7 @@ mod tests {
             None,
             "the deltas since epoch 0 exceed the history's size limit"
         );
-        history.record_map_change(&map(60), &map(61));
+        history.record_map_change(&map_at_epoch(60), &map_at_epoch(61));
         assert_eq!(
             history.map_deltas_since(Epoch(49)),
             None,

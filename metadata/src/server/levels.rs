@@ -52,7 +52,7 @@ impl FeatureLevels {
                     .to_owned(),
             ]
         };
-        let blockers = if cluster_level >= max_supported {
+        let blocker_descriptions = if cluster_level >= max_supported {
             Vec::new()
         } else {
             self.blocker_descriptions
@@ -63,7 +63,7 @@ impl FeatureLevels {
         LevelStatus {
             level: cluster_level,
             max_supported,
-            lagging_processes: blockers,
+            lagging_processes: blocker_descriptions,
         }
     }
 
@@ -73,7 +73,7 @@ impl FeatureLevels {
 
     /// Returns an error message if a process whose highest supported level is `max_level` is too
     /// old for the cluster.
-    pub(super) fn rejection_reason(&self, max_level: Level) -> Option<String> {
+    pub(super) fn reject_if_too_old(&self, max_level: Level) -> Option<String> {
         let cluster_level = Level(self.cluster_level.load(Ordering::Relaxed));
         (max_level < cluster_level).then(|| {
             format!(
@@ -117,10 +117,10 @@ impl Drop for OlderClientGuard {
 
 pub(super) async fn monitor_feature_levels(core: Arc<ReplicaCore>) {
     let mut last_blocked_at = Instant::now();
-    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL.scaled());
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        ticker.tick().await;
         let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
@@ -224,7 +224,7 @@ pub(super) async fn fetch_highest_common_level(
 /// Describes the processes that prevent raising the cluster to the newest level.
 fn upgrade_blockers(
     map: &ClusterMap,
-    levels_by_node: &BTreeMap<NodeId, Level>,
+    node_levels: &BTreeMap<NodeId, Level>,
     levels_by_replica: &BTreeMap<u64, Option<Level>>,
     older_client_count: usize,
 ) -> Vec<String> {
@@ -244,7 +244,7 @@ fn upgrade_blockers(
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
     let node_blockers = member_nodes.filter_map(|(id, _)| {
-        describe_blocker(format!("node {}", id.0), levels_by_node.get(id).copied())
+        describe_blocker(format!("node {}", id.0), node_levels.get(id).copied())
     });
     let client_blocker = (older_client_count > 0).then(|| {
         format!(
@@ -269,8 +269,8 @@ mod tests {
             rack: "r".to_owned(),
             state,
         };
-        let states = [NodeState::Up, NodeState::Down, NodeState::Out];
-        let nodes = (1..).map(NodeId).zip(states.map(make_node)).collect();
+        let node_states = [NodeState::Up, NodeState::Down, NodeState::Out];
+        let nodes = (1..).map(NodeId).zip(node_states.map(make_node)).collect();
         let map = ClusterMap {
             nodes,
             ..ClusterMap::default()

@@ -33,7 +33,7 @@ use crate::server::groups::HostedGroups;
 use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::service::export::ActiveExports;
 use crate::server::service::peers::IncomingSnapshots;
-use crate::store::{Database, Writer};
+use crate::store::{LogDatabase, Writer};
 use futures::future::BoxFuture;
 use openraft::RaftMetrics;
 use openraft::error::{InitializeError, RaftError};
@@ -44,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::User;
 use tenfour_metadata_client::api::cluster::GroupLocations;
-use tenfour_metadata_client::net::{Hello, Identity as LinkIdentity};
+use tenfour_metadata_client::net::{Hello, LocalIdentity as LinkIdentity};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::Scaled;
 use tenfour_types::limits::{
@@ -221,8 +221,8 @@ impl ReplicaCore {
     }
 
     /// Looks up a member of group 0, according to this replica's copy of the membership.
-    fn member(&self, id: u64) -> Option<Replica> {
-        self.cluster_group().member(id)
+    fn member(&self, replica_id: u64) -> Option<Replica> {
+        self.cluster_group().member(replica_id)
     }
 
     /// Returns the addresses of all members of group 0, according to this replica's copy of the
@@ -232,8 +232,8 @@ impl ReplicaCore {
     }
 
     /// Returns the id and address of a group's last known leader.
-    fn leader_of(&self, group_id: u16) -> Option<(u64, String)> {
-        let leader_id = self.hosted_group(group_id)?.leader()?;
+    fn leader_id_and_address(&self, group_id: u16) -> Option<(u64, String)> {
+        let leader_id = self.hosted_group(group_id)?.leader_id()?;
         Some((
             leader_id,
             self.member(leader_id)
@@ -247,7 +247,7 @@ impl ReplicaCore {
     /// not running on this replica.
     fn will_be_created_by_split(&self, view: &ClusterView, group_id: MetaGroupId) -> bool {
         let may_host = |locations: &GroupLocations| locations.may_host(group_id, self.id);
-        !self.groups.has_departed(group_id.0) && view.locations.as_ref().is_none_or(may_host)
+        !self.groups.has_departed(group_id.0) && view.group_locations.as_ref().is_none_or(may_host)
     }
 
     /// Initializes a group that has no log yet. Does nothing if it has one.
@@ -267,7 +267,7 @@ impl ReplicaCore {
 
     fn is_leader(&self, group_id: u16) -> bool {
         self.hosted_group(group_id)
-            .is_some_and(|group_id| group_id.leader() == Some(self.id))
+            .is_some_and(|group| group.leader_id() == Some(self.id))
     }
 
     /// Runs `task` and treats a panic as fatal, since its work would otherwise stop unnoticed.
@@ -319,7 +319,7 @@ impl Drop for PanicGuard {
 /// A running replica with all its groups.
 pub struct MetadataServer {
     core: Arc<ReplicaCore>,
-    database: Arc<Database>,
+    database: Arc<LogDatabase>,
     log_writer: Writer,
     local_addr: SocketAddr,
     tasks: JoinSet<()>,
@@ -348,7 +348,7 @@ impl MetadataServer {
 
     /// Waits until the list of replica addresses is non-empty and differs from
     /// `previous_addresses`, and returns it.
-    pub async fn wait_for_replica_change(&self, previous_addresses: &[HostPort]) -> Vec<HostPort> {
+    pub async fn wait_for_address_change(&self, previous_addresses: &[HostPort]) -> Vec<HostPort> {
         let mut metrics_rx = self.core.cluster_group().raft.metrics();
         let has_changed =
             |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != previous_addresses;
@@ -382,7 +382,7 @@ impl MetadataServer {
         let Self {
             core,
             database,
-            log_writer: writer,
+            log_writer,
             mut tasks,
             ..
         } = self;
@@ -403,7 +403,7 @@ impl MetadataServer {
             while tables.iter().any(GroupTables::is_in_use) {
                 tokio::time::sleep(STORE_CLOSE_POLL_INTERVAL).await;
             }
-            let _ = tokio::task::spawn_blocking(move || (drop(tables), writer.stop())).await;
+            let _ = tokio::task::spawn_blocking(move || (drop(tables), log_writer.stop())).await;
             while Arc::strong_count(&database) > 1 {
                 tokio::time::sleep(STORE_CLOSE_POLL_INTERVAL).await;
             }
@@ -422,7 +422,7 @@ impl MetadataServer {
 
 #[cfg(test)]
 mod tests {
-    use super::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use super::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use super::*;
     use crate::raft_types::SupervisedRuntime;
     use openraft::AsyncRuntime;
@@ -434,9 +434,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses: BTreeMap<u64, SocketAddr> =
             (1..=3).map(|id| (id, free_address())).collect();
-        let servers =
-            futures::future::join_all((1..=3).map(|id| start(id, &replica_addresses, dir.path())))
-                .await;
+        let servers = futures::future::join_all(
+            (1..=3).map(|id| start_test_replica(id, &replica_addresses, dir.path())),
+        )
+        .await;
         let wait_for_leader_except = async |excluded_id: u64| loop {
             match servers
                 .iter()

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 use tenfour_types::NodeId;
 
-const WINDOW: Duration = Duration::from_secs(60);
+const AVERAGING_WINDOW: Duration = Duration::from_secs(60);
 /// No rate is reported if the samples span less time than this.
 const SAMPLE_SPAN_MIN: Duration = Duration::from_secs(3);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ pub(super) struct RepairRate {
     last_reported_bytes: BTreeMap<NodeId, u64>,
     total_bytes: u64,
     /// Samples of `total_bytes` from the last minute, at most one per second.
-    samples: VecDeque<(Instant, u64)>,
+    total_bytes_samples: VecDeque<(Instant, u64)>,
 }
 
 impl RepairRate {
@@ -28,9 +28,13 @@ impl RepairRate {
         now: Instant,
         bytes_by_node: impl IntoIterator<Item = (NodeId, u64)>,
     ) {
-        if self.samples.back().is_some_and(|(sampled_at, _)| {
-            now.saturating_duration_since(*sampled_at) < SAMPLE_INTERVAL
-        }) {
+        if self
+            .total_bytes_samples
+            .back()
+            .is_some_and(|(sampled_at, _)| {
+                now.saturating_duration_since(*sampled_at) < SAMPLE_INTERVAL
+            })
+        {
             return;
         }
         for (node, reported_bytes) in bytes_by_node {
@@ -42,13 +46,15 @@ impl RepairRate {
                 .checked_sub(previous_bytes)
                 .unwrap_or(reported_bytes);
         }
-        self.samples.push_back((now, self.total_bytes));
+        self.total_bytes_samples.push_back((now, self.total_bytes));
         while self
-            .samples
+            .total_bytes_samples
             .front()
-            .is_some_and(|(sampled_at, _)| now.saturating_duration_since(*sampled_at) > WINDOW)
+            .is_some_and(|(sampled_at, _)| {
+                now.saturating_duration_since(*sampled_at) > AVERAGING_WINDOW
+            })
         {
-            self.samples.pop_front();
+            self.total_bytes_samples.pop_front();
         }
     }
 
@@ -56,9 +62,12 @@ impl RepairRate {
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
         // Exclude the idle time before repair started. The total stays constant while repair is
         // idle, so start at the last sample that still has the window's initial total.
-        let (last_sample, total_at_window_start) = (self.samples.back()?, self.samples.front()?.1);
+        let (last_sample, total_at_window_start) = (
+            self.total_bytes_samples.back()?,
+            self.total_bytes_samples.front()?.1,
+        );
         let start_sample = self
-            .samples
+            .total_bytes_samples
             .iter()
             .rev()
             .find(|(_, sample_total)| *sample_total == total_at_window_start)?;

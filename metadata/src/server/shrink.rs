@@ -2,7 +2,7 @@
 //! or a large bucket was emptied.
 
 use crate::server::ReplicaCore;
-use crate::store::Database;
+use crate::store::LogDatabase;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Periodically compacts the tables of every local group. Runs until the replica stops.
-pub(super) async fn compact_periodically(core: Arc<ReplicaCore>, database: Arc<Database>) {
+pub(super) async fn compact_periodically(core: Arc<ReplicaCore>, database: Arc<LogDatabase>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
         let group_ids: Vec<MetaGroupId> = core.groups.iter().map(|group| group.id).collect();
@@ -25,7 +25,7 @@ pub(super) async fn compact_periodically(core: Arc<ReplicaCore>, database: Arc<D
 
 /// Compacts a group's tables in steps, until `compact_deleted_rows` reports no further work. No
 /// reference to the group is kept between steps, so that the group can move off this replica.
-async fn compact_group(core: &ReplicaCore, database: &Database, group_id: MetaGroupId) {
+async fn compact_group(core: &ReplicaCore, database: &LogDatabase, group_id: MetaGroupId) {
     while let Some(tables) = core
         .hosted_group(group_id.0)
         .map(|group| group.state_machine.tables())

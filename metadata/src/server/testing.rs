@@ -38,7 +38,7 @@ pub(crate) fn free_address() -> SocketAddr {
 
 /// Starts a replica in a subdirectory of `dir`. Replica 1 bootstraps a cluster whose members are
 /// all of `replica_addresses`.
-pub(crate) async fn start(
+pub(crate) async fn start_test_replica(
     replica_id: u64,
     replica_addresses: &BTreeMap<u64, SocketAddr>,
     dir: &Path,

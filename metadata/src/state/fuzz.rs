@@ -44,8 +44,8 @@ const NODES_OR_DISKS_MAX: usize = 24;
 /// starts with two gateway leases, 1 and 2, because it accepts client commands only under a lease.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut test_group = InMemoryObjectGroup::new();
-    for (fence_number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
-        test_group.apply_fence(fence_number, Fence::LeaseGranted(lease));
+    for (fence_number, lease_id) in [(1, LeaseId(1)), (2, LeaseId(2))] {
+        test_group.apply_fence(fence_number, Fence::LeaseGranted(lease_id));
     }
     let mut decoded_step_count = 0;
     while let Some((step_tag, rest)) = bytes
@@ -90,9 +90,9 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
             panic!("{command:?} corrupted the table: {result:?}")
         };
         if id.is_some() {
-            let retry_outcome = apply_cluster_command(&mut cluster_tables, id, &command);
+            let retry_result = apply_cluster_command(&mut cluster_tables, id, &command);
             assert!(
-                retry_outcome.is_ok_and(|repeated_outcome| repeated_outcome == outcome),
+                retry_result.is_ok_and(|repeated_outcome| repeated_outcome == outcome),
                 "{command:?} got a different reply when repeated"
             );
         }
@@ -112,9 +112,9 @@ fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -
             count.is_none_or(|count| count > PLACEMENT_GROUPS_MAX)
         }
         ClusterCommand::Bootstrap {
-            metadata_group_count: index_groups,
+            metadata_group_count: object_group_count,
             ..
-        } => *index_groups > OBJECT_GROUPS_MAX,
+        } => *object_group_count > OBJECT_GROUPS_MAX,
         ClusterCommand::RegisterNode { disks, .. } => {
             let map = cluster_map(cluster_tables).unwrap_or_default();
             map.nodes.len() > NODES_OR_DISKS_MAX
@@ -133,12 +133,12 @@ fn apply_pending_fences(cluster_tables: &mut MemoryTable, test_group: &mut InMem
     for (fence_number, fence) in fences {
         test_group.apply_fence(fence_number, fence);
     }
-    let fence_done = ClusterCommand::FenceDone {
+    let fence_done_command = ClusterCommand::FenceDone {
         group: OBJECT_GROUP_ID,
         number: last_fence_number,
     };
     assert!(
-        apply_cluster_command(cluster_tables, None, &fence_done)
+        apply_cluster_command(cluster_tables, None, &fence_done_command)
             .is_ok_and(|outcome| outcome.reply.is_ok())
     );
 }
@@ -172,7 +172,7 @@ impl InMemoryObjectGroup {
         let reply = self
             .apply_command(&Envelope {
                 id,
-                config: ConfigVersion(0),
+                config_version: ConfigVersion(0),
                 command,
             })
             .0;
@@ -249,7 +249,7 @@ pub fn rows(bytes: &[u8]) -> bool {
         },
         check_round_trip::<StripeRow>,
         check_round_trip::<User>,
-        check_move_key,
+        check_slot_move_key,
         check_upload_key,
         check_command_key,
         check_version_row,
@@ -279,7 +279,7 @@ fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     true
 }
 
-fn check_move_key(key: &[u8]) -> bool {
+fn check_slot_move_key(key: &[u8]) -> bool {
     keys::parse_placement_slot_move(key).is_some_and(|(epoch, placement_group_id, shard_index)| {
         assert!(key.starts_with(&keys::placement_slot_moves(
             epoch,
@@ -293,8 +293,8 @@ fn check_move_key(key: &[u8]) -> bool {
 fn check_upload_key(key: &[u8]) -> bool {
     let parsed_key = keys::parse_upload(key).zip(key.first_chunk::<9>());
     parsed_key.is_some_and(|((object_key, upload_id), [tag, bucket_id_bytes @ ..])| {
-        let bucket_id_bytes = tenfour_types::BucketId(u64::from_be_bytes(*bucket_id_bytes));
-        let encoded_key = keys::upload(*tag, bucket_id_bytes, &object_key, upload_id);
+        let bucket_id = tenfour_types::BucketId(u64::from_be_bytes(*bucket_id_bytes));
+        let encoded_key = keys::upload(*tag, bucket_id, &object_key, upload_id);
         assert_eq!(
             keys::parse_upload(&encoded_key),
             Some((object_key, upload_id))
@@ -322,20 +322,17 @@ fn check_version_row(bytes: &[u8]) -> bool {
 fn check_noncurrent_key(key: &[u8]) -> bool {
     let parsed_key = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
     parsed_key.is_some_and(|(object_key, bucket_id_bytes)| {
-        let bucket_id_bytes = tenfour_types::BucketId(u64::from_be_bytes(*bucket_id_bytes));
-        let encoded_key = keys::noncurrent(
-            bucket_id_bytes,
-            &object_key,
-            tenfour_types::VersionId::default(),
-        );
+        let bucket_id = tenfour_types::BucketId(u64::from_be_bytes(*bucket_id_bytes));
+        let encoded_key =
+            keys::noncurrent_version(bucket_id, &object_key, tenfour_types::VersionId::default());
         assert_eq!(keys::parse_noncurrent(&encoded_key), Some(object_key));
         true
     })
 }
 
 fn check_command_key(key: &[u8]) -> bool {
-    keys::parse_command(key).is_some_and(|id| {
-        assert_eq!(keys::command(id), key);
+    keys::parse_command(key).is_some_and(|command_id| {
+        assert_eq!(keys::command(command_id), key);
         true
     })
 }
@@ -344,8 +341,8 @@ fn check_command_key(key: &[u8]) -> bool {
 mod tests {
     use super::super::keys::upload_tag;
     use super::super::tests::{
-        BUCKET, MIB, complete_command, create_upload_command, delete_command, envelope, etag, id,
-        key, manifest, part_command, put_command, put_envelope, stripe,
+        BUCKET, MIB, complete_upload_command, create_upload_command, delete_command, envelope,
+        etag, id, key, manifest, put_command, put_envelope, put_part_command, stripe_with_extent,
     };
     use super::*;
     use crate::fuzz::replay::replay;
@@ -371,18 +368,25 @@ mod tests {
     /// Returns the parameters for a new object version in a versioned bucket, with an event
     /// notification.
     fn new_version_params(attributes: Attributes, event_kind: EventKind) -> NewVersion {
-        let [user, address, request_id, bucket, owner, rule, target] =
-            ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
+        let [
+            user,
+            client_address,
+            request_id,
+            bucket_name,
+            bucket_owner,
+            rule_id,
+            target_name,
+        ] = ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
         let notification = Some(EventNotification {
             kind: event_kind,
             user,
-            address,
+            client_address,
             request_id,
             timestamp_ms: 9,
-            bucket,
-            owner,
-            rule_id: rule,
-            target_name: target,
+            bucket_name,
+            bucket_owner,
+            rule_id,
+            target_name,
         });
         NewVersion {
             versioning: Versioning::Enabled,
@@ -467,7 +471,7 @@ mod tests {
         };
         // `first_version` is created by the first `PutVersion`, at log index 5. Entries 1 and 2
         // grant the leases. Entries 3 and 4 are the `PutObject` and its retry.
-        let (first_version, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
+        let (first_version_id, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
             VersionsRequest {
@@ -499,7 +503,7 @@ mod tests {
                     fence: Fence::Time(40),
                 },
             ),
-            delete_step(5, Some(VersionRef::Id(first_version)), false),
+            delete_step(5, Some(VersionRef::Id(first_version_id)), false),
             change_attributes_step(6, AttributeChange::Tags(vec![("c".into(), "d".into())])),
             change_attributes_step(7, AttributeChange::LegalHold(true)),
             change_attributes_step(
@@ -514,7 +518,7 @@ mod tests {
             query_step(&IndexQuery::Versions(versions_request(
                 bucket,
                 Some("/"),
-                Some(("k".into(), Some(VersionRef::Id(first_version)))),
+                Some(("k".into(), Some(VersionRef::Id(first_version_id)))),
             ))),
             query_step(&IndexQuery::Versions(versions_request(
                 bucket_id_with_flag_bit,
@@ -527,20 +531,20 @@ mod tests {
                 key: key("k"),
                 version: Some(VersionRef::Null),
                 range: Some((0, 9)),
-                part: None,
+                part_position: None,
             }),
             query_step(&IndexQuery::Version {
                 bucket,
                 key: key("k"),
                 version: None,
                 range: None,
-                part: Some(1),
+                part_position: Some(1),
             }),
             query_step(&IndexQuery::VersionSegments {
                 bucket,
                 key: key("k"),
-                version: id(1, 2),
-                version_id: first_version,
+                version_command_id: id(1, 2),
+                version_id: first_version_id,
                 range: (0, 9),
             }),
             query_step(&IndexQuery::Time),
@@ -548,7 +552,7 @@ mod tests {
                 notification_target: "queue".into(),
                 limit: 3,
             }),
-            delete_step(10, Some(VersionRef::Id(first_version)), true),
+            delete_step(10, Some(VersionRef::Id(first_version_id)), true),
             command_step(
                 11,
                 IndexCommand::RemoveEvents {
@@ -567,11 +571,12 @@ mod tests {
         let upload_id = UploadId(id(1, 1));
         let complete_step = |sequence| {
             let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
-            let complete_upload = complete_command(id(1, sequence), "big", upload_id, &parts);
+            let complete_upload =
+                complete_upload_command(id(1, sequence), "big", upload_id, &parts);
             let IndexCommand::CompleteUpload {
                 bucket,
                 key,
-                upload: upload_id,
+                upload,
                 precondition,
                 manifest,
             } = complete_upload
@@ -584,7 +589,7 @@ mod tests {
                 IndexCommand::CompleteVersionedUpload {
                     bucket,
                     key,
-                    upload: upload_id,
+                    upload,
                     precondition,
                     manifest,
                     new_version: version_params,
@@ -593,8 +598,8 @@ mod tests {
         };
         concat_steps(&[
             command_step(1, create_upload_command("big")),
-            command_step(2, part_command(id(1, 2), "big", upload_id, 1, 5 * MIB)),
-            command_step(3, part_command(id(1, 3), "big", upload_id, 7, 1)),
+            command_step(2, put_part_command(id(1, 2), "big", upload_id, 1, 5 * MIB)),
+            command_step(3, put_part_command(id(1, 3), "big", upload_id, 7, 1)),
             complete_step(4),
             complete_step(5),
         ])
@@ -634,11 +639,11 @@ mod tests {
             key: key("a/b"),
             range: Some((3, u64::MAX)),
         };
-        let (version, range) = (id(1, 1), (0, 1));
+        let (version_command_id, range) = (id(1, 1), (0, 1));
         let segments_query = IndexQuery::Segments {
             bucket: BUCKET,
             key: key("a/b"),
-            version,
+            version_command_id,
             range,
         };
         let objects_seed = concat_steps(&[
@@ -654,17 +659,17 @@ mod tests {
                 limit: 9,
             }),
         ]);
-        let upload_id = UploadId(id(1, 1));
+        let upload = UploadId(id(1, 1));
         let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
         let uploads_seed = concat_steps(&[
             command_step(1, create_upload_command("big")),
-            command_step(2, part_command(id(1, 2), "big", upload_id, 1, 5 * MIB)),
-            command_step(3, part_command(id(1, 3), "big", upload_id, 7, 1)),
+            command_step(2, put_part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
+            command_step(3, put_part_command(id(1, 3), "big", upload, 7, 1)),
             query_step(&IndexQuery::Parts {
                 bucket: BUCKET,
                 key: key("big"),
-                upload: upload_id,
-                after: 0,
+                upload,
+                after_part_number: 0,
                 limit: 5,
             }),
             query_step(&IndexQuery::Uploads {
@@ -673,15 +678,21 @@ mod tests {
                 after: Some(("b".into(), None)),
                 limit: 5,
             }),
-            command_step(4, complete_command(id(1, 4), "big", upload_id, &parts)),
+            command_step(4, complete_upload_command(id(1, 4), "big", upload, &parts)),
             query_step(&IndexQuery::ObjectPart {
                 bucket: BUCKET,
                 key: key("big"),
-                number: 2,
+                part_position: 2,
             }),
             command_step(5, create_upload_command("other")),
-            command_step(6, part_command(id(1, 6), "other", UploadId(id(1, 5)), 1, 3)),
-            command_step(7, part_command(id(1, 7), "other", UploadId(id(1, 5)), 1, 4)),
+            command_step(
+                6,
+                put_part_command(id(1, 6), "other", UploadId(id(1, 5)), 1, 3),
+            ),
+            command_step(
+                7,
+                put_part_command(id(1, 7), "other", UploadId(id(1, 5)), 1, 4),
+            ),
             command_step(
                 8,
                 IndexCommand::AbortUpload {
@@ -698,8 +709,8 @@ mod tests {
         };
         let slot_move = SlotMove {
             placement_group: PlacementGroupId(0),
-            index: ShardIndex::new(3).unwrap(),
-            from: DiskId(4),
+            shard_index: ShardIndex::new(3).unwrap(),
+            source_disk: DiskId(4),
             destination_disk: DiskId(5),
         };
         let fence_step = |number, fence| command_step(0, IndexCommand::Fence { number, fence });
@@ -735,8 +746,8 @@ mod tests {
                 lease: LeaseId(1),
                 counter: 1000,
             },
-            index: slot_move.index,
-            disk: slot_move.from,
+            shard_index: slot_move.shard_index,
+            disk: slot_move.source_disk,
         };
         let clear_overrides_seed = concat_steps(&[
             fence_step(
@@ -787,7 +798,7 @@ mod tests {
         ]);
         let selectors = vec![
             StripeSelector::Group(PlacementGroupId(0)),
-            StripeSelector::OverridesOfSlot(PlacementGroupId(0), slot_move.index),
+            StripeSelector::OverridesOfSlot(PlacementGroupId(0), slot_move.shard_index),
         ];
         let stripe_listing_seed = concat_steps(&[
             fence_step(
@@ -808,7 +819,7 @@ mod tests {
                 limit: 9,
             }),
             query_step(&IndexQuery::StripeIds {
-                groups: vec![PlacementGroupId(0)],
+                placement_groups: vec![PlacementGroupId(0)],
                 after: None,
                 up_to: None,
                 limit: 1,
@@ -828,13 +839,13 @@ mod tests {
             }),
         ]);
         let share = QuotaShare {
-            objects: Some(2),
-            bytes: Some(20),
+            max_objects: Some(2),
+            max_bytes: Some(20),
         };
         let usage_seed = concat_steps(&[
             put_step(1, "k", 5),
             command_step(2, create_upload_command("u")),
-            command_step(3, part_command(id(1, 3), "u", UploadId(id(1, 2)), 1, 3)),
+            command_step(3, put_part_command(id(1, 3), "u", UploadId(id(1, 2)), 1, 3)),
             command_step(0, IndexCommand::CountUsage { limit: 1 }),
             put_step(4, "a", 9),
             command_step(0, IndexCommand::CountUsage { limit: 9 }),
@@ -853,8 +864,8 @@ mod tests {
             put_step(5, "b", 1),
             command_step(6, delete_command("k")),
         ]);
-        let (stripe_row, new_extent) = stripe(id(1, 2), 0, 5);
-        let old_extents = vec![stripe(id(1, 1), 0, 5).1];
+        let (stripe_row, new_extent) = stripe_with_extent(id(1, 2), 0, 5);
+        let old_extents = vec![stripe_with_extent(id(1, 1), 0, 5).1];
         let repack_seed = concat_steps(&[
             put_step(1, "k", 5),
             query_step(&IndexQuery::Repackable {
@@ -868,7 +879,7 @@ mod tests {
                     bucket: BUCKET,
                     key: key("k"),
                     version: VersionRef::Null,
-                    from: old_extents,
+                    old_extents,
                     new_extents: vec![new_extent],
                     stripes: vec![stripe_row],
                 },
@@ -935,11 +946,11 @@ mod tests {
             metadata_group_count: 2,
             root_user: Some(make_user("root")),
         };
-        let register_node = |node: u32| ClusterCommand::RegisterNode {
-            node: NodeId(node),
-            endpoints: vec![format!("tcp:127.0.0.1:{node}")],
+        let register_node_command = |node_id: u32| ClusterCommand::RegisterNode {
+            node: NodeId(node_id),
+            endpoints: vec![format!("tcp:127.0.0.1:{node_id}")],
             rack: "r".into(),
-            disks: vec![(DiskId(node), 10)],
+            disks: vec![(DiskId(node_id), 10)],
         };
         let name = BucketName::new("photos").unwrap();
         let buckets_seed = concat_steps(&[
@@ -977,10 +988,10 @@ mod tests {
         ]);
         let nodes_seed = concat_steps(&[
             encode_with_next_id(bootstrap.clone()),
-            encode_with_next_id(register_node(1)),
-            encode_with_next_id(register_node(2)),
+            encode_with_next_id(register_node_command(1)),
+            encode_with_next_id(register_node_command(2)),
             encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(2) }),
-            encode_with_next_id(register_node(3)),
+            encode_with_next_id(register_node_command(3)),
             encode_with_next_id(ClusterCommand::PoisonDisk { disk: DiskId(1) }),
             encode_with_next_id(ClusterCommand::SetNodeState {
                 node: NodeId(2),
@@ -990,19 +1001,22 @@ mod tests {
                 node: NodeId(3),
                 state: NodeState::Down,
             }),
-            encode_with_next_id(register_node(3)),
+            encode_with_next_id(register_node_command(3)),
         ]);
-        let replacement_disk = DiskId(1_000_000);
+        let replacement_disk_id = DiskId(1_000_000);
         let register_replacement = ClusterCommand::RegisterNode {
             node: NodeId(2),
             endpoints: vec!["tcp:127.0.0.1:2".into()],
             rack: "r".into(),
-            disks: vec![(replacement_disk, 10)],
+            disks: vec![(replacement_disk_id, 10)],
         };
-        let repaired_slots = [0, 1]
-            .map(PlacementGroupId)
-            .into_iter()
-            .flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
+        let repaired_slots =
+            [0, 1]
+                .map(PlacementGroupId)
+                .into_iter()
+                .flat_map(|placement_group_id| {
+                    ShardIndex::all().map(move |shard_index| (placement_group_id, shard_index))
+                });
         let [
             bootstrap_for_growth,
             bootstrap_for_settings,
@@ -1010,8 +1024,8 @@ mod tests {
         ] = [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
         let repair_seed = concat_steps(&[
             encode_with_next_id(bootstrap),
-            encode_with_next_id(register_node(1)),
-            encode_with_next_id(register_node(2)),
+            encode_with_next_id(register_node_command(1)),
+            encode_with_next_id(register_node_command(2)),
             encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(2) }),
             encode_with_next_id(ClusterCommand::ReplaceDisk {
                 node: NodeId(2),
@@ -1019,7 +1033,7 @@ mod tests {
             }),
             encode_with_next_id(register_replacement),
             encode_with_next_id(ClusterCommand::SlotsRepaired {
-                disk: replacement_disk,
+                disk: replacement_disk_id,
                 epoch: Epoch(4),
                 slots: repaired_slots.collect(),
             }),
@@ -1041,21 +1055,21 @@ mod tests {
                 },
             }),
         ]);
-        let slot_move = |index| SlotMove {
+        let make_slot_move = |shard_index| SlotMove {
             placement_group: PlacementGroupId(0),
-            index: ShardIndex::new(index).unwrap(),
-            from: DiskId(1),
+            shard_index: ShardIndex::new(shard_index).unwrap(),
+            source_disk: DiskId(1),
             destination_disk: DiskId(3),
         };
-        let moves = (0..14).map(slot_move).collect();
+        let moves = (0..14).map(make_slot_move).collect();
         let growth_seed = concat_steps(&[
             encode_with_next_id(bootstrap_for_growth),
             encode_with_next_id(ClusterCommand::RaiseLevel { level: Level(3) }),
-            encode_with_next_id(register_node(1)),
-            encode_with_next_id(register_node(2)),
+            encode_with_next_id(register_node_command(1)),
+            encode_with_next_id(register_node_command(2)),
             encode_with_next_id(ClusterCommand::BuildPlacementGroups { count: Some(1) }),
-            encode_with_next_id(register_node(3)),
-            encode_with_next_id(register_node(4)),
+            encode_with_next_id(register_node_command(3)),
+            encode_with_next_id(register_node_command(4)),
             encode_with_next_id(ClusterCommand::AdmitNodes {
                 nodes: vec![NodeId(3)],
             }),
@@ -1070,8 +1084,8 @@ mod tests {
                 moves,
             }),
             encode_with_next_id(ClusterCommand::ReplaceNode {
-                from: NodeId(2),
-                to: NodeId(4),
+                old_node: NodeId(2),
+                new_node: NodeId(4),
             }),
             encode_with_next_id(ClusterCommand::DrainNode { node: NodeId(1) }),
             encode_with_next_id(ClusterCommand::CloseNodeToWrites { node: NodeId(2) }),
@@ -1083,7 +1097,7 @@ mod tests {
             versioning: Versioning::Enabled,
             ..BucketSettings::default()
         };
-        let change_bucket = |change| ClusterCommand::ChangeBucket {
+        let change_bucket_command = |change| ClusterCommand::ChangeBucket {
             bucket: BucketId(1),
             change,
         };
@@ -1096,16 +1110,16 @@ mod tests {
                 created_ms: 5,
                 settings,
             }),
-            encode_with_next_id(change_bucket(BucketChange::ObjectLock(object_lock))),
-            encode_with_next_id(change_bucket(BucketChange::Versioning(
+            encode_with_next_id(change_bucket_command(BucketChange::ObjectLock(object_lock))),
+            encode_with_next_id(change_bucket_command(BucketChange::Versioning(
                 Versioning::Suspended,
             ))),
-            encode_with_next_id(change_bucket(BucketChange::Document {
+            encode_with_next_id(change_bucket_command(BucketChange::Document {
                 name: document_name.clone(),
                 text,
             })),
             encode_with_next_id(ClusterCommand::SetTime { now_ms: 1 << 40 }),
-            encode_with_next_id(change_bucket(BucketChange::Document {
+            encode_with_next_id(change_bucket_command(BucketChange::Document {
                 name: document_name,
                 text: None,
             })),
@@ -1126,7 +1140,7 @@ mod tests {
             .to_string(),
         );
         let documents = vec![(Quota::user_document_name("root"), quota_text)];
-        let create_bucket = |name| {
+        let create_bucket_command = |name| {
             let name = BucketName::new(name).unwrap();
             ClusterCommand::CreateBucket {
                 name,
@@ -1134,16 +1148,16 @@ mod tests {
                 created_ms: 5,
             }
         };
-        let distribute_quota = |revision| {
+        let distribute_quota_command = |expected_revision| {
             let share = QuotaShare {
-                objects: None,
-                bytes: Some(7),
+                max_objects: None,
+                max_bytes: Some(7),
             };
-            let (bucket, quota_text) = (BucketId(1), Quota::default());
+            let (bucket, quota) = (BucketId(1), Quota::default());
             ClusterCommand::DistributeQuota {
                 bucket,
-                quota: quota_text,
-                revision,
+                quota,
+                expected_revision,
                 shares: vec![(MetaGroupId(1), share)],
             }
         };
@@ -1155,11 +1169,11 @@ mod tests {
                     ..IdentityChange::default()
                 },
             }),
-            encode_with_next_id(create_bucket("one")),
-            encode_with_next_id(create_bucket("two")),
-            encode_with_next_id(distribute_quota(0)),
-            encode_with_next_id(distribute_quota(0)),
-            encode_with_next_id(distribute_quota(1)),
+            encode_with_next_id(create_bucket_command("one")),
+            encode_with_next_id(create_bucket_command("two")),
+            encode_with_next_id(distribute_quota_command(0)),
+            encode_with_next_id(distribute_quota_command(0)),
+            encode_with_next_id(distribute_quota_command(1)),
         ]);
         let seeds = [
             ("quotas", quotas_seed),
@@ -1178,11 +1192,11 @@ mod tests {
         fn encode_with_selector<T: Serialize>(selector_byte: u8, row: &T) -> Vec<u8> {
             [vec![selector_byte], rows::encode(row).unwrap()].concat()
         }
-        let prefix_with_selector =
+        let key_with_selector =
             |selector_byte: u8, key: Vec<u8>| [vec![selector_byte], key].concat();
-        let command_id = id(70_000, 12);
+        let manifest_version = id(70_000, 12);
         let manifest = manifest(
-            command_id,
+            manifest_version,
             5,
             ETag {
                 parts: Some(2),
@@ -1191,7 +1205,7 @@ mod tests {
             Body::Extents(Vec::new()),
         );
         let IndexCommand::PutPart { part, stripes, .. } =
-            part_command(command_id, "k", UploadId(command_id), 3, 9)
+            put_part_command(manifest_version, "k", UploadId(manifest_version), 3, 9)
         else {
             unreachable!()
         };
@@ -1202,7 +1216,7 @@ mod tests {
             manifest: manifest.clone(),
         };
         let released_parts = rows::ReleaseItem::Parts {
-            upload: UploadId(command_id),
+            upload_id: UploadId(manifest_version),
             part_numbers: vec![1, 300],
         };
         let lease_row = LeaseRow {
@@ -1216,7 +1230,7 @@ mod tests {
             headers: Headers::default(),
         };
         let completed_row = CompletedUploadRow {
-            version: command_id,
+            manifest_version,
             etag: etag(7),
         };
         let attributes = Attributes {
@@ -1251,7 +1265,7 @@ mod tests {
                 encode_with_selector(
                     0,
                     &GroupHead {
-                        group: OBJECT_GROUP_ID,
+                        group_id: OBJECT_GROUP_ID,
                         release_floor: 300,
                         ..GroupHead::default()
                     },
@@ -1280,7 +1294,7 @@ mod tests {
             ("stripe", encode_with_selector(9, &stripes[0])),
             (
                 "move-key",
-                prefix_with_selector(
+                key_with_selector(
                     11,
                     keys::placement_slot_moves(
                         Epoch(4),
@@ -1291,14 +1305,14 @@ mod tests {
             ),
             (
                 "upload-key",
-                prefix_with_selector(
+                key_with_selector(
                     12,
-                    keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(command_id)),
+                    keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(manifest_version)),
                 ),
             ),
             (
                 "command-key",
-                prefix_with_selector(13, keys::command(command_id)),
+                key_with_selector(13, keys::command(manifest_version)),
             ),
             (
                 "version",
@@ -1313,17 +1327,17 @@ mod tests {
                 encode_with_selector(
                     15,
                     &CompletedVersionRow {
-                        completed: completed_row,
-                        id: version_row.attributes.id,
+                        completed_upload: completed_row,
+                        version_id: version_row.attributes.id,
                     },
                 ),
             ),
             ("event", encode_with_selector(16, &event)),
             (
                 "kept-key",
-                prefix_with_selector(
+                key_with_selector(
                     17,
-                    keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id),
+                    keys::noncurrent_version(BUCKET, "a\0b", version_row.attributes.id),
                 ),
             ),
         ];

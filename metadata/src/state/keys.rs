@@ -181,13 +181,13 @@ pub(super) fn state_with_text(tag: u8, text: &str) -> Vec<u8> {
     tagged_key(tag, text.as_bytes())
 }
 
-/// Key of an event queued for a notification target. If `number` is `None`, returns the key prefix
+/// Key of an event queued for a notification target. If `event_number` is `None`, returns the key prefix
 /// of all events for that target.
-pub(super) fn event(target_name: &str, number: Option<u64>) -> Vec<u8> {
+pub(super) fn event(target_name: &str, event_number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     append_escaped(&mut key, target_name);
     key.extend([0, 0]);
-    key.extend(number.into_iter().flat_map(u64::to_be_bytes));
+    key.extend(event_number.into_iter().flat_map(u64::to_be_bytes));
     key
 }
 
@@ -199,9 +199,9 @@ pub(super) fn closed_bucket(bucket: BucketId) -> Vec<u8> {
     state_with_number(tag::CLOSED_BUCKET, bucket.0)
 }
 
-/// Key of the row that stores the log index at which the group `child` was split off.
-pub(super) fn split_at(child: MetaGroupId) -> Vec<u8> {
-    tagged_key(tag::SPLIT_LOG_INDEX, &child.0.to_be_bytes())
+/// Key of the row that stores the log index at which the group `child_id` was split off.
+pub(super) fn split_at(child_id: MetaGroupId) -> Vec<u8> {
+    tagged_key(tag::SPLIT_LOG_INDEX, &child_id.0.to_be_bytes())
 }
 
 pub(super) fn last_committed_fence(group: MetaGroupId) -> Vec<u8> {
@@ -232,12 +232,12 @@ pub(super) fn removed_disk(disk: DiskId) -> Vec<u8> {
 
 /// Key of the row that marks a stripe as having overrides (shards stored outside their assigned
 /// disks).
-pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
+pub(super) fn stripe_with_overrides(stripe: StripeId) -> Vec<u8> {
     tagged_key(tag::STRIPE_WITH_OVERRIDES, &stripe.to_bytes())
 }
 
-/// The inverse of [`overridden`].
-pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
+/// The inverse of [`stripe_with_overrides`].
+pub(super) fn parse_stripe_with_overrides(key: &[u8]) -> Option<StripeId> {
     let (&tag::STRIPE_WITH_OVERRIDES, id_bytes) = key.split_first()? else {
         return None;
     };
@@ -246,7 +246,7 @@ pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
 
 /// Key of an entry in the stripe table's secondary index. Entries sort by selector, then by stripe.
 /// If `stripe` is `None`, returns the prefix of all of the selector's entries.
-pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
+pub(super) fn stripe_index_entry(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
     let (kind, group_or_disk_id, shard_index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
         StripeSelector::OverridesOfSlot(group, index) => (1, group.0, Some(index)),
@@ -259,8 +259,8 @@ pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -
     key
 }
 
-/// The inverse of [`stripe_index`], for a complete key.
-pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
+/// The inverse of [`stripe_index_entry`], for a complete key.
+pub(super) fn parse_stripe_index_entry(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
     let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else {
         return None;
     };
@@ -272,11 +272,11 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
             rest,
         ),
         1 => {
-            let (&index, rest) = rest.split_first()?;
+            let (&shard_index, rest) = rest.split_first()?;
             (
                 StripeSelector::OverridesOfSlot(
                     PlacementGroupId(group_or_disk_id),
-                    ShardIndex::try_from(index).ok()?,
+                    ShardIndex::try_from(shard_index).ok()?,
                 ),
                 rest,
             )
@@ -333,10 +333,10 @@ pub(super) fn command(id: CommandId) -> Vec<u8> {
 /// The inverse of [`command`].
 pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
     let (&lease_bytes, sequence_bytes) = key.split_first_chunk::<8>()?;
-    let sequence_bytes = u64::from_be_bytes(sequence_bytes.try_into().ok()?);
+    let sequence = u64::from_be_bytes(sequence_bytes.try_into().ok()?);
     Some(CommandId {
         lease: LeaseId(u64::from_be_bytes(lease_bytes)),
-        sequence: sequence_bytes,
+        sequence,
     })
 }
 
@@ -379,17 +379,17 @@ pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
 }
 
 /// Row key of a noncurrent version. Versions of one object key sort newest first.
-pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
+pub(super) fn noncurrent_version(bucket: BucketId, key: &str, version_id: VersionId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(bucket, key);
-    if id.foreign_id.is_some() {
+    if version_id.foreign_id.is_some() {
         // Imported versions count as the oldest. These bytes sort them after every locally created
         // version.
         row_key.extend_from_slice(&[u8::MAX; 16]);
     }
-    row_key.extend_from_slice(&(!id.sequence).to_be_bytes());
-    row_key.extend_from_slice(&id.nonce.to_be_bytes());
-    if let Some(foreign) = id.foreign_id {
-        row_key.extend_from_slice(foreign.as_str().as_bytes());
+    row_key.extend_from_slice(&(!version_id.sequence).to_be_bytes());
+    row_key.extend_from_slice(&version_id.nonce.to_be_bytes());
+    if let Some(foreign_id) = version_id.foreign_id {
+        row_key.extend_from_slice(foreign_id.as_str().as_bytes());
     }
     row_key
 }
@@ -409,7 +409,7 @@ pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
     row_key
 }
 
-/// Extracts the object key from a [`noncurrent`] row key.
+/// Extracts the object key from a [`noncurrent_version`] row key.
 pub(super) fn parse_noncurrent(row_key: &[u8]) -> Option<String> {
     unescape(row_key.get(8..)?).map(|(key, _)| key)
 }
@@ -420,9 +420,13 @@ pub(super) fn null_version_pointer(bucket: BucketId, key: &str) -> Vec<u8> {
 }
 
 /// Key of the row that points to an imported version while that version is noncurrent.
-pub(super) fn imported_version_pointer(bucket: BucketId, key: &str, id: ForeignId) -> Vec<u8> {
+pub(super) fn imported_version_pointer(
+    bucket: BucketId,
+    key: &str,
+    foreign_id: ForeignId,
+) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(BucketId(bucket.0 | POINTER_BIT), key);
-    row_key.extend_from_slice(id.as_str().as_bytes());
+    row_key.extend_from_slice(foreign_id.as_str().as_bytes());
     row_key
 }
 
@@ -549,18 +553,22 @@ fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
 }
 
 /// Key of a part. Part number 0 gives a key that sorts before all parts of the upload.
-pub(super) fn part(upload: UploadId, part_number: u32) -> Vec<u8> {
-    let mut row_key = command(upload.0);
+pub(super) fn part(upload_id: UploadId, part_number: u32) -> Vec<u8> {
+    let mut row_key = command(upload_id.0);
     row_key.extend_from_slice(&part_number.to_be_bytes());
     row_key
 }
 
 /// Key of an item in the release queue, which holds data that is waiting to be freed. The command
-/// `id` added the item at `log_index`. `item_number` distinguishes several items of one command.
-pub(super) fn release_queue_item(log_index: u64, id: CommandId, item_number: u8) -> Vec<u8> {
+/// `command_id` added the item at `log_index`. `item_number` distinguishes several items of one command.
+pub(super) fn release_queue_item(
+    log_index: u64,
+    command_id: CommandId,
+    item_number: u8,
+) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(25);
     row_key.extend_from_slice(&log_index.to_be_bytes());
-    row_key.extend_from_slice(&command(id));
+    row_key.extend_from_slice(&command(command_id));
     row_key.push(item_number);
     row_key
 }
@@ -571,10 +579,10 @@ pub(super) fn parse_release_log_index(key: &[u8]) -> Option<u64> {
         .map(|index_bytes| u64::from_be_bytes(*index_bytes))
 }
 
-fn tagged_key(tag: u8, rest: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(1 + rest.len());
+fn tagged_key(tag: u8, suffix: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(1 + suffix.len());
     key.push(tag);
-    key.extend_from_slice(rest);
+    key.extend_from_slice(suffix);
     key
 }
 
@@ -596,9 +604,9 @@ mod tests {
 
     #[test]
     fn noncurrent_versions_sort_by_key_then_newest_first() {
-        let id = |order| VersionId::new(order, 5);
+        let id = |sequence| VersionId::new(sequence, 5);
         let row_keys = [("a", 9), ("a", 2), ("a\0", 3), ("a/b", 1)]
-            .map(|(key, order)| noncurrent(BucketId(7), key, id(order)));
+            .map(|(key, sequence)| noncurrent_version(BucketId(7), key, id(sequence)));
         assert!(
             row_keys.is_sorted()
                 && row_keys

@@ -33,11 +33,11 @@ const ATTRIBUTES_PADDING_BYTES: usize = 64;
 /// A *fence* is a numbered configuration change that group 0 propagates to this group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct GroupHead {
-    pub(super) group: MetaGroupId,
+    pub(super) group_id: MetaGroupId,
     /// Version of the bucket and user configuration, as of the last fence.
-    pub(super) config: ConfigVersion,
+    pub(super) config_version: ConfigVersion,
     /// Number of the last fence applied.
-    pub(super) last_fence: u64,
+    pub(super) last_fence_number: u64,
     /// Cluster map epoch as of the last fence.
     pub(super) epoch: Epoch,
     /// The oldest cluster map epoch that a commit may be based on. For each later epoch, this group
@@ -51,7 +51,7 @@ pub(super) struct GroupHead {
     /// be freed.
     pub(super) release_floor: u64,
     /// Everything queued for release below this log index has been freed.
-    pub(super) freed_below: u64,
+    pub(super) freed_below_index: u64,
 }
 
 /// The state of a gateway's lease (its session) in an object metadata group.
@@ -84,7 +84,7 @@ pub(super) struct UploadRow {
 /// The result of a completed upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedUploadRow {
-    pub(super) version: CommandId,
+    pub(super) manifest_version: CommandId,
     pub(super) etag: ETag,
 }
 
@@ -92,8 +92,8 @@ pub(super) struct CompletedUploadRow {
 /// from cluster feature level 3 on. Its encoding starts with a `CompletedUploadRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
-    pub(super) completed: CompletedUploadRow,
-    pub(super) id: VersionId,
+    pub(super) completed_upload: CompletedUploadRow,
+    pub(super) version_id: VersionId,
 }
 
 /// An object version that was overwritten or deleted. Kept until its data has been freed.
@@ -129,7 +129,7 @@ pub(super) enum ReleaseItem {
     Upload(UploadId),
     /// Uploaded parts that CompleteMultipartUpload did not list.
     Parts {
-        upload: UploadId,
+        upload_id: UploadId,
         part_numbers: Vec<u32>,
     },
     /// The `LeaseRow` and stored replies of a lease that ended long ago. They are kept only for the
@@ -140,7 +140,7 @@ pub(super) enum ReleaseItem {
     PlacementSlotMoves(Epoch),
     /// Pins that are no longer needed, because their lease has ended or a split has moved their
     /// object key to another group. `start` is the row key of the next pin to examine.
-    StalePins { start: Vec<u8> },
+    StalePins { next_row_key: Vec<u8> },
 }
 
 /// The leading fields of a manifest row, which listings and preconditions can read without decoding
@@ -177,7 +177,7 @@ impl ManifestHead {
 /// The leading fields of a part row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PartHead {
-    pub(super) number: u32,
+    pub(super) part_number: u32,
     pub(super) version: CommandId,
     pub(super) size: u64,
 }
@@ -224,15 +224,15 @@ impl VersionRow {
         Ok((attributes, head))
     }
 
-    pub(super) fn get(table: &dyn Table, key: &[u8]) -> Result<Option<Self>, TableError> {
+    pub(super) fn get(table: &dyn Table, row_key: &[u8]) -> Result<Option<Self>, TableError> {
         table
-            .get(Space::Objects, key)?
+            .get(Space::Objects, row_key)?
             .map(|bytes| Self::decode(&bytes))
             .transpose()
     }
 
-    pub(super) fn put(&self, table: &mut dyn TableMut, key: Vec<u8>) -> Result<(), TableError> {
-        table.put(Space::Objects, key, self.encode()?);
+    pub(super) fn put(&self, table: &mut dyn TableMut, row_key: Vec<u8>) -> Result<(), TableError> {
+        table.put(Space::Objects, row_key, self.encode()?);
         Ok(())
     }
 }
@@ -373,7 +373,7 @@ pub(super) fn load_lease_rows(
 }
 
 /// Returns up to `limit` stripe rows after `start_after`, in id order.
-pub(super) fn stripes(
+pub(super) fn list_stripes(
     table: &dyn Table,
     start_after: Option<StripeId>,
     limit: u32,

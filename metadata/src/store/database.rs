@@ -42,7 +42,7 @@ const DEPARTURE_RECORD: u8 = b'l';
 /// A reserved group id, for records that belong to the whole process instead of one group.
 pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
 
-pub(crate) struct Database {
+pub(crate) struct LogDatabase {
     db: sled::Db,
     log_tree: sled::Tree,
     records_tree: sled::Tree,
@@ -52,7 +52,7 @@ pub(crate) struct Database {
     archive_segments: Arc<SegmentFiles>,
 }
 
-impl Database {
+impl LogDatabase {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
     /// return. Blocks on I/O, and waits if a previous process or handle still holds sled's file
     /// lock.
@@ -107,7 +107,7 @@ impl Database {
         let config_path = dir.join("conf");
         for path in [config_path.as_path(), dir] {
             File::open(path)
-                .and_then(|data_file| data_file.sync_all())
+                .and_then(|file| file.sync_all())
                 .map_err(|error| io_error(error.to_string()))?;
         }
         Ok(database)
@@ -225,7 +225,7 @@ impl Database {
 
     /// Removes at most `max_chunks` chunks of the entries in `start_index..end_index`, oldest
     /// first. Returns whether any chunks remain in that range.
-    pub(crate) fn purge_batch(
+    pub(crate) fn purge_entry_chunks(
         &self,
         group_id: u16,
         start_index: u64,
@@ -285,13 +285,13 @@ impl Database {
                 )));
             }
             let payload = self.verify_checksum(&key, &value)?;
-            let Some((chunk_count, first_chunk)) = payload.split_first_chunk::<2>() else {
+            let Some((chunk_count_bytes, first_chunk)) = payload.split_first_chunk::<2>() else {
                 return Err(self.corruption_error(format!(
                     "metadata group {group_id}: log entry {index} is truncated"
                 )));
             };
             let mut encoded_entry = first_chunk.to_vec();
-            for chunk_number in 1..u16::from_le_bytes(*chunk_count) {
+            for chunk_number in 1..u16::from_le_bytes(*chunk_count_bytes) {
                 let Some(item) = chunks.next() else {
                     return Ok(());
                 };
@@ -334,17 +334,17 @@ impl Database {
                         .to_owned(),
                 ));
             };
-            let group_id_bytes = u16::from_be_bytes(*group_id_bytes);
-            if group_id_bytes == PROCESS_GROUP_ID {
+            let group_id = u16::from_be_bytes(*group_id_bytes);
+            if group_id == PROCESS_GROUP_ID {
                 continue;
             }
             let decode_error = || {
                 self.corruption_error(format!(
-                    "metadata group {group_id_bytes}: failed to decode a Raft state record (vote, last \
+                    "metadata group {group_id}: failed to decode a Raft state record (vote, last \
                      purged entry or group departure)"
                 ))
             };
-            let log = logs_by_group.entry(group_id_bytes).or_default();
+            let log = logs_by_group.entry(group_id).or_default();
             match *record_type {
                 VOTE_RECORD => {
                     log.vote = Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
@@ -360,10 +360,10 @@ impl Database {
                 _ => return Err(decode_error()),
             }
         }
-        let mut previous_group = None;
-        while let Some(group_id) = self.next_group_with_entries(previous_group)? {
+        let mut previous_group_id = None;
+        while let Some(group_id) = self.next_group_with_entries(previous_group_id)? {
             logs_by_group.entry(group_id).or_default();
-            previous_group = Some(group_id);
+            previous_group_id = Some(group_id);
         }
         for (&group_id, log) in &mut logs_by_group {
             let first_unpurged_index = log.last_purged.map_or(0, |purged_id| purged_id.index + 1);
@@ -400,14 +400,18 @@ impl Database {
 
     fn next_group_with_entries(
         &self,
-        previous_group: Option<u16>,
+        previous_group_id: Option<u16>,
     ) -> Result<Option<u16>, StoreError> {
-        let first_group = match previous_group {
+        let first_group_id = match previous_group_id {
             None => 0,
             Some(u16::MAX) => return Ok(None),
-            Some(group) => group + 1,
+            Some(group_id) => group_id + 1,
         };
-        let Some(item) = self.log_tree.range(entry_key(first_group, 0, 0)..).next() else {
+        let Some(item) = self
+            .log_tree
+            .range(entry_key(first_group_id, 0, 0)..)
+            .next()
+        else {
             return Ok(None);
         };
         let (key, _) = item.map_err(|error| self.sled_error(&error))?;
@@ -435,7 +439,7 @@ impl Database {
     }
 
     /// Loads what remains of a group that the replica has left: its vote and departure record.
-    pub(crate) fn load_departed(&self, group_id: u16) -> Result<LoadedLog, StoreError> {
+    pub(crate) fn load_departed_group(&self, group_id: u16) -> Result<LoadedLog, StoreError> {
         let (vote, departure) = (
             self.get_record(group_id, VOTE_RECORD)?,
             self.get_record(group_id, DEPARTURE_RECORD)?,
@@ -491,10 +495,10 @@ impl Database {
     /// Returns `true` if no group has any log entry or record, such as a vote. Records under
     /// `PROCESS_GROUP_ID` do not count.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
-        let group_keys = self.records_tree.iter().keys().filter(
+        let group_record_keys = self.records_tree.iter().keys().filter(
             |key| !matches!(key, Ok(key) if key.starts_with(&PROCESS_GROUP_ID.to_be_bytes())),
         );
-        let first_key = group_keys
+        let first_key = group_record_keys
             .chain(self.log_tree.iter().keys())
             .next()
             .transpose()

@@ -6,7 +6,7 @@
 //! identity file, the replica is new and gets a new random [`ReplicaIdentity::incarnation`]. Its
 //! peers must then check that its replica id is not already in use.
 
-use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
+use crate::store::{LogDatabase, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -20,13 +20,13 @@ const IDENTITY_RECORD: u8 = b'i';
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ReplicaIdentity {
-    pub(crate) cluster: ClusterId,
-    pub(crate) replica: u64,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) replica_id: u64,
     /// Random value chosen each time the log store is created. It distinguishes a wiped replica
     /// from its predecessor with the same id.
     pub(crate) incarnation: u128,
     /// Initial number of metadata groups that store objects.
-    pub(crate) index_groups: u16,
+    pub(crate) object_group_count: u16,
 }
 
 impl Wire for ReplicaIdentity {
@@ -87,7 +87,10 @@ impl ReplicaIdentity {
 
     /// Reads the identity in `dir` and checks it against the configuration. Returns `None` for a
     /// new directory.
-    pub(crate) fn read(dir: &Path, expected: &Self) -> Result<Option<Self>, IdentityError> {
+    pub(crate) fn read_and_check(
+        dir: &Path,
+        configured_identity: &Self,
+    ) -> Result<Option<Self>, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
             error,
@@ -99,23 +102,26 @@ impl ReplicaIdentity {
         };
         let stored_identity =
             Self::from_bytes(&bytes).map_err(|error| io_error(io::Error::other(error)))?;
-        if (stored_identity.cluster, stored_identity.replica)
-            != (expected.cluster, expected.replica)
+        if (stored_identity.cluster_id, stored_identity.replica_id)
+            != (
+                configured_identity.cluster_id,
+                configured_identity.replica_id,
+            )
         {
             return Err(IdentityError::WrongReplicaOrCluster {
                 dir: dir.to_owned(),
-                found_replica: stored_identity.replica,
-                found_cluster: stored_identity.cluster,
-                replica: expected.replica,
-                cluster: expected.cluster,
+                found_replica: stored_identity.replica_id,
+                found_cluster: stored_identity.cluster_id,
+                replica: configured_identity.replica_id,
+                cluster: configured_identity.cluster_id,
             });
         }
         // The stored group count may exceed the configured one: the replica may have been restored
         // from a backup that was taken after metadata groups were split.
-        if stored_identity.index_groups < expected.index_groups {
+        if stored_identity.object_group_count < configured_identity.object_group_count {
             return Err(IdentityError::GroupCountMismatch {
-                found: stored_identity.index_groups,
-                expected: expected.index_groups,
+                found: stored_identity.object_group_count,
+                expected: configured_identity.object_group_count,
             });
         }
         Ok(Some(stored_identity))
@@ -127,7 +133,7 @@ impl ReplicaIdentity {
     /// The copy in the log store is written first, so that the identity file never exists without
     /// it. After a crash between the two writes, the next call returns that copy, with its original
     /// incarnation number.
-    pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
+    pub(crate) fn create(self, dir: &Path, database: &LogDatabase) -> Result<Self, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
             error,
@@ -170,7 +176,7 @@ impl ReplicaIdentity {
     pub(crate) fn check_log_store(
         self,
         dir: &Path,
-        database: &Database,
+        database: &LogDatabase,
     ) -> Result<(), IdentityError> {
         match database.get_record::<Self>(PROCESS_GROUP_ID, IDENTITY_RECORD)? {
             Some(stored_identity) if stored_identity == self => Ok(()),
@@ -187,21 +193,21 @@ mod tests {
 
     fn identity(incarnation: u128) -> ReplicaIdentity {
         ReplicaIdentity {
-            cluster: ClusterId([1; 16]),
-            replica: 2,
+            cluster_id: ClusterId([1; 16]),
+            replica_id: 2,
             incarnation,
-            index_groups: 3,
+            object_group_count: 3,
         }
     }
 
     #[test]
     fn identity_in_log_store_is_reused_if_crash_prevented_writing_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        let database = Database::open(&dir.path().join("log")).unwrap();
+        let database = LogDatabase::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
         fs::remove_file(dir.path().join(IDENTITY_FILE_NAME)).unwrap();
         assert_eq!(
-            ReplicaIdentity::read(dir.path(), &identity(8)).unwrap(),
+            ReplicaIdentity::read_and_check(dir.path(), &identity(8)).unwrap(),
             None
         );
         assert_eq!(
@@ -209,7 +215,7 @@ mod tests {
             identity(7)
         );
         assert_eq!(
-            ReplicaIdentity::read(dir.path(), &identity(9)).unwrap(),
+            ReplicaIdentity::read_and_check(dir.path(), &identity(9)).unwrap(),
             Some(identity(7))
         );
         identity(7).check_log_store(dir.path(), &database).unwrap();
@@ -221,7 +227,7 @@ mod tests {
         let old_segment_path = dir.path().join("log/archive/1-5.entries");
         fs::create_dir_all(old_segment_path.parent().unwrap()).unwrap();
         fs::write(&old_segment_path, "entries").unwrap();
-        let database = Database::open(&dir.path().join("log")).unwrap();
+        let database = LogDatabase::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
         assert!(!old_segment_path.exists());
     }
@@ -229,7 +235,7 @@ mod tests {
     #[test]
     fn log_store_with_raft_state_but_no_identity_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let database = Database::open(&dir.path().join("log")).unwrap();
+        let database = LogDatabase::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
         database.put_vote(1, &openraft::Vote::new(1, 2)).unwrap();
         fs::remove_file(dir.path().join(IDENTITY_FILE_NAME)).unwrap();
@@ -239,22 +245,22 @@ mod tests {
     #[test]
     fn mismatched_replica_id_group_count_or_incarnation_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let database = Database::open(&dir.path().join("log")).unwrap();
+        let database = LogDatabase::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
         let other_identity = ReplicaIdentity {
-            replica: 3,
+            replica_id: 3,
             ..identity(8)
         };
         assert!(matches!(
-            ReplicaIdentity::read(dir.path(), &other_identity),
+            ReplicaIdentity::read_and_check(dir.path(), &other_identity),
             Err(IdentityError::WrongReplicaOrCluster { .. })
         ));
         let identity_with_more_groups = ReplicaIdentity {
-            index_groups: 4,
+            object_group_count: 4,
             ..identity(8)
         };
         assert!(matches!(
-            ReplicaIdentity::read(dir.path(), &identity_with_more_groups),
+            ReplicaIdentity::read_and_check(dir.path(), &identity_with_more_groups),
             Err(IdentityError::GroupCountMismatch { .. })
         ));
         assert!(matches!(

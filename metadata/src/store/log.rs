@@ -13,7 +13,7 @@ use crate::store::loaded::{Departure, LoadedLog};
 use crate::store::recent_entries::{EntryCollector, RecentEntries};
 use crate::store::waits::StallTracker;
 use crate::store::writer::{CompletionSender, WriteRequest};
-use crate::store::{Database, GroupArchive, StoreError, Writer};
+use crate::store::{GroupArchive, LogDatabase, StoreError, Writer};
 use openraft::entry::EntryPayload;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, ErrorSubject, ErrorVerb, OptionalSend, RaftLogReader, StorageIOError};
@@ -42,9 +42,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group_id: u16,
-    database: Arc<Database>,
+    database: Arc<LogDatabase>,
     writer: Writer,
-    log: Arc<Mutex<InMemoryLogState>>,
+    log_state: Arc<Mutex<InMemoryLogState>>,
     appended_bytes: Arc<AtomicU64>,
     /// The log's truncation count when this handle was created, or when it last truncated the log.
     /// Reads return nothing if the log's count differs.
@@ -98,7 +98,7 @@ impl LogStore {
     /// in the log.
     pub(crate) fn new(
         group_id: u16,
-        database: Arc<Database>,
+        database: Arc<LogDatabase>,
         writer: Writer,
         loaded_log: LoadedLog,
     ) -> Self {
@@ -113,7 +113,7 @@ impl LogStore {
             committed: false,
             ..vote
         });
-        let log = InMemoryLogState {
+        let log_state = InMemoryLogState {
             first_index: last_purged.map_or(0, |purged_id| purged_id.index + 1),
             last_purged,
             pending_purge: None,
@@ -125,7 +125,7 @@ impl LogStore {
             group_id,
             database,
             writer,
-            log: Arc::new(Mutex::new(log)),
+            log_state: Arc::new(Mutex::new(log_state)),
             appended_bytes: Arc::default(),
             seen_truncation_count: 0,
             vote: Arc::new(Mutex::new(vote)),
@@ -158,7 +158,7 @@ impl LogStore {
         // If the log ends before `last_applied`, purge up to that index. openraft normally does
         // this itself, but not if the log's last entry has a later term than `last_applied`.
         let ends_before_applied = self
-            .log
+            .log_state
             .lock()
             .last_log_id
             .is_some_and(|last_id| last_id.index < last_applied.index);
@@ -171,7 +171,7 @@ impl LogStore {
 
     /// Returns whether the group has ever been started on this replica.
     pub(crate) fn is_initialised(&self) -> bool {
-        self.vote.lock().is_some() || self.log.lock().last_log_id.is_some()
+        self.vote.lock().is_some() || self.log_state.lock().last_log_id.is_some()
     }
 
     /// If the replica left the group and rejoined, returns the log index at which it left.
@@ -215,9 +215,9 @@ impl LogStore {
 
     /// Returns a reader that is valid until the next truncation.
     pub(crate) fn reader(&self) -> Self {
-        let truncation_count = self.log.lock().truncation_count;
+        let seen_truncation_count = self.log_state.lock().truncation_count;
         Self {
-            seen_truncation_count: truncation_count,
+            seen_truncation_count,
             ..self.clone()
         }
     }
@@ -251,16 +251,16 @@ impl LogStore {
             .await;
             // A concurrent purge or truncation may have caused a partial read.
             if !self
-                .log
+                .log_state
                 .lock()
                 .is_available(batch_start, self.seen_truncation_count)
             {
                 break;
             }
-            let join_result = join_result
+            let read_result = join_result
                 .map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?;
             collector.extend(
-                join_result
+                read_result
                     .map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
             );
             if collector.next_index == batch_start {
@@ -273,13 +273,13 @@ impl LogStore {
     /// Adds cached entries to `collector`. If it next needs entries that are only on disk, returns
     /// their index range instead. Holds the lock throughout, because appends evict cached entries.
     fn extend_from_cache(&self, collector: &mut EntryCollector) -> Option<Range<u64>> {
-        let log = self.log.lock();
+        let log_state = self.log_state.lock();
         if collector.is_complete()
-            || !log.is_available(collector.next_index, self.seen_truncation_count)
+            || !log_state.is_available(collector.next_index, self.seen_truncation_count)
         {
             None
         } else {
-            log.cache.copy_into_collector(collector)
+            log_state.cache.copy_into_collector(collector)
         }
     }
 
@@ -291,10 +291,10 @@ impl LogStore {
     /// after the installation but before the next write, openraft repeats the purge at startup.
     async fn persist_pending_purge(&self) -> Result<(), StorageError> {
         let group_id = self.group_id;
-        let Some(last_purged) = self.log.lock().pending_purge.take() else {
+        let Some(last_purged) = self.log_state.lock().pending_purge.take() else {
             return Ok(());
         };
-        self.write(|completion| WriteRequest::Purge {
+        self.write_and_wait(|completion| WriteRequest::Purge {
             group_id,
             last_purged,
             completion,
@@ -302,13 +302,13 @@ impl LogStore {
         .await
     }
 
-    async fn write(
+    async fn write_and_wait(
         &self,
         build_request: impl FnOnce(CompletionSender) -> WriteRequest,
     ) -> Result<(), StorageError> {
         let _stall_guard = self.stall_tracker.start_operation();
         self.writer
-            .write(build_request)
+            .write_and_wait(build_request)
             .await
             .map_err(|error| self.write_error(&error))
     }
@@ -339,7 +339,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Unbounded => u64::MAX,
         };
         let (first_index, _stall_guard) = (
-            self.log.lock().first_index,
+            self.log_state.lock().first_index,
             self.stall_tracker.start_operation(),
         );
         self.read(start_index.max(first_index), end_index, usize::MAX)
@@ -359,10 +359,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let log = self.log.lock();
+        let log_state = self.log_state.lock();
         Ok(LogState {
-            last_purged_log_id: log.last_purged,
-            last_log_id: log.last_log_id,
+            last_purged_log_id: log_state.last_purged,
+            last_log_id: log_state.last_log_id,
         })
     }
 
@@ -373,7 +373,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.persist_pending_purge().await?;
         let (group_id, vote) = (self.group_id, *vote);
-        self.write(|completion| WriteRequest::Vote {
+        self.write_and_wait(|completion| WriteRequest::Vote {
             group_id,
             vote,
             completion,
@@ -405,20 +405,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.persist_pending_purge().await?;
         let mut total_bytes = 0;
         {
-            let mut log = self.log.lock();
+            let mut log_state = self.log_state.lock();
             // Eviction is safe here: openraft waits for each append before it issues the next, so
             // all cached entries are already on disk.
-            log.cache.evict_to_limit();
+            log_state.cache.evict_to_limit();
             for entry in &entries {
                 let bytes = estimate_entry_bytes(entry);
                 total_bytes += bytes as u64;
-                log.push(entry.clone(), bytes);
+                log_state.push(entry.clone(), bytes);
             }
         }
         self.appended_bytes
             .fetch_add(total_bytes, Ordering::Relaxed);
         let (group_id, stall_guard) = (self.group_id, self.stall_tracker.start_operation());
-        if self.writer.queue(WriteRequest::Append {
+        if self.writer.try_enqueue(WriteRequest::Append {
             group_id,
             entries,
             completion: callback,
@@ -434,12 +434,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.persist_pending_purge().await?;
         let (group_id, first_removed_index) = (self.group_id, log_id.index);
         {
-            let mut log = self.log.lock();
-            log.cache.drop_from(first_removed_index);
-            log.truncation_count += 1;
-            self.seen_truncation_count = log.truncation_count;
+            let mut log_state = self.log_state.lock();
+            log_state.cache.drop_from(first_removed_index);
+            log_state.truncation_count += 1;
+            self.seen_truncation_count = log_state.truncation_count;
         }
-        self.write(|completion| WriteRequest::Truncate {
+        self.write_and_wait(|completion| WriteRequest::Truncate {
             group_id,
             first_removed_index,
             completion,
@@ -454,20 +454,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 .map(|entry| entry.log_id),
             None => None,
         };
-        let mut log = self.log.lock();
-        log.last_log_id = last_log_id.or(log.last_purged);
+        let mut log_state = self.log_state.lock();
+        log_state.last_log_id = last_log_id.or(log_state.last_purged);
         Ok(())
     }
 
     /// The purge is persisted later, by [`LogStore::persist_pending_purge`].
     async fn purge(&mut self, last_purged: LogId) -> Result<(), StorageError> {
-        let mut log = self.log.lock();
-        log.cache.drop_before(last_purged.index + 1);
-        (log.first_index, log.last_purged, log.pending_purge) =
-            (last_purged.index + 1, Some(last_purged), Some(last_purged));
+        let mut log_state = self.log_state.lock();
+        log_state.cache.drop_before(last_purged.index + 1);
+        (
+            log_state.first_index,
+            log_state.last_purged,
+            log_state.pending_purge,
+        ) = (last_purged.index + 1, Some(last_purged), Some(last_purged));
         // Compare indexes instead of log ids. Log ids sort by term first, and a conflicting entry
         // at a lower index may have a later term.
-        log.last_log_id = log
+        log_state.last_log_id = log_state
             .last_log_id
             .filter(|last_id| last_id.index > last_purged.index)
             .or(Some(last_purged));

@@ -77,19 +77,19 @@ impl MarksFile {
 
     /// Writes all marks, without a sync. The state that they record must already be durable in the
     /// log store.
-    pub(super) fn write(&self) -> io::Result<()> {
+    pub(super) fn write_marks(&self) -> io::Result<()> {
         let last_block_number = self
             .marks_by_group
             .keys()
             .next_back()
-            .map_or(0, |last_group| last_group / GROUPS_PER_BLOCK);
+            .map_or(0, |last_group_id| last_group_id / GROUPS_PER_BLOCK);
         for block_number in 0..=last_block_number {
-            let first_group = block_number * GROUPS_PER_BLOCK;
+            let first_group_id = block_number * GROUPS_PER_BLOCK;
             let marks_in_block = self
                 .marks_by_group
-                .range(first_group..=first_group + (GROUPS_PER_BLOCK - 1));
+                .range(first_group_id..=first_group_id + (GROUPS_PER_BLOCK - 1));
             let marks_in_block: BTreeMap<u16, DurabilityMark> = marks_in_block
-                .map(|(group, mark)| (*group, *mark))
+                .map(|(group_id, mark)| (*group_id, *mark))
                 .collect();
             let mut block = postcard::to_extend(&marks_in_block, vec![0; CRC_BYTES])
                 .map_err(io::Error::other)?;
@@ -114,7 +114,7 @@ impl MarksFile {
         mark.last_durable_index = mark
             .last_durable_index
             .min(first_removed_index.checked_sub(1));
-        self.write()?;
+        self.write_marks()?;
         self.file.sync_data()
     }
 
@@ -125,20 +125,22 @@ impl MarksFile {
         dir: &Path,
         loaded_logs: &BTreeMap<u16, LoadedLog>,
     ) -> Result<(), StoreError> {
-        for (group, mark) in &self.marks_by_group {
-            let (vote, last_index) = loaded_logs.get(group).map_or((None, None), |loaded_log| {
-                let purged_index = loaded_log.last_purged.map(|purged_id| purged_id.index);
-                (
-                    loaded_log.vote,
-                    loaded_log
-                        .last_log_id
-                        .map(|last_id| last_id.index)
-                        .or(purged_index),
-                )
-            });
+        for (group_id, mark) in &self.marks_by_group {
+            let (vote, last_index) = loaded_logs
+                .get(group_id)
+                .map_or((None, None), |loaded_log| {
+                    let purged_index = loaded_log.last_purged.map(|purged_id| purged_id.index);
+                    (
+                        loaded_log.vote,
+                        loaded_log
+                            .last_log_id
+                            .map(|last_id| last_id.index)
+                            .or(purged_index),
+                    )
+                });
             if last_index < mark.last_durable_index || vote < mark.vote {
                 let reason = format!(
-                    "metadata group {group} has lost Raft state: last log index {last_index:?}, \
+                    "metadata group {group_id} has lost Raft state: last log index {last_index:?}, \
                      expected at least {:?}; vote {vote:?}, expected at least {:?}",
                     mark.last_durable_index, mark.vote
                 );
@@ -177,9 +179,9 @@ mod tests {
         last_index: u64,
     ) -> BTreeMap<u16, DurabilityMark> {
         group_ids
-            .map(|group| {
+            .map(|group_id| {
                 (
-                    group,
+                    group_id,
                     DurabilityMark {
                         vote: Some(Vote::new(u64::MAX, u64::MAX)),
                         last_durable_index: Some(last_index),
@@ -192,19 +194,19 @@ mod tests {
     #[test]
     fn marks_of_many_groups_round_trip() {
         let dir = tempfile::tempdir().unwrap();
-        let mut written_marks = MarksFile::open(dir.path()).unwrap();
-        assert!(written_marks.marks_by_group.is_empty());
-        written_marks.marks_by_group = build_marks(0..1000, u64::MAX);
-        written_marks.write().unwrap();
+        let mut marks_file = MarksFile::open(dir.path()).unwrap();
+        assert!(marks_file.marks_by_group.is_empty());
+        marks_file.marks_by_group = build_marks(0..1000, u64::MAX);
+        marks_file.write_marks().unwrap();
         assert_eq!(
             MarksFile::open(dir.path()).unwrap().marks_by_group,
-            written_marks.marks_by_group
+            marks_file.marks_by_group
         );
 
         // Simulate an older release that rewrote the first block with all its groups.
         let mut block = postcard::to_extend(&build_marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
-        written_marks
+        marks_file
             .file
             .write_all_at(&with_checksum(&block), 0)
             .unwrap();

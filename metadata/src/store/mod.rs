@@ -29,7 +29,7 @@ mod writer;
 mod tests;
 
 pub(crate) use archive::{ArchiveReader, GroupArchive};
-pub(crate) use database::Database;
+pub(crate) use database::LogDatabase;
 pub(crate) use identity::{IdentityError, ReplicaIdentity};
 pub(crate) use loaded::{Departure, LoadedLog};
 pub(crate) use log::{LogStore, estimate_entry_bytes};
@@ -64,7 +64,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    pub(crate) fn into_io(self) -> io::Error {
+    pub(crate) fn into_io_error(self) -> io::Error {
         io::Error::other(self)
     }
 }

@@ -12,7 +12,7 @@ pub(super) struct StallTracker(Arc<Mutex<StallState>>);
 
 #[derive(Default)]
 struct StallState {
-    pending_operations: usize,
+    pending_operation_count: usize,
     stalled_since: Option<Instant>,
 }
 
@@ -22,7 +22,7 @@ pub(crate) struct StallGuard(StallTracker);
 impl StallTracker {
     pub(super) fn start_operation(&self) -> StallGuard {
         let mut state = self.0.lock();
-        state.pending_operations += 1;
+        state.pending_operation_count += 1;
         state.stalled_since.get_or_insert_with(Instant::now);
         StallGuard(self.clone())
     }
@@ -40,8 +40,8 @@ impl StallTracker {
 impl Drop for StallGuard {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        state.pending_operations -= 1;
-        state.stalled_since = (state.pending_operations > 0).then(Instant::now);
+        state.pending_operation_count -= 1;
+        state.stalled_since = (state.pending_operation_count > 0).then(Instant::now);
     }
 }
 

@@ -9,7 +9,7 @@ use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
 use crate::store::mark::MarksFile;
 use crate::store::waits::StallGuard;
-use crate::store::{Database, StoreError};
+use crate::store::{LogDatabase, StoreError};
 use openraft::storage::LogFlushed;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -71,7 +71,7 @@ pub(crate) struct Writer {
     failure: Arc<WriterFailure>,
     /// Time to write and flush a batch.
     pub(super) flush_latency: Arc<Histogram>,
-    thread: Arc<OnceLock<JoinHandle<()>>>,
+    join_handle: Arc<OnceLock<JoinHandle<()>>>,
 }
 
 /// Holds the error that stopped the writer.
@@ -94,27 +94,27 @@ impl WriterFailure {
 }
 
 impl Writer {
-    pub(crate) fn start(database: Arc<Database>) -> std::io::Result<Self> {
-        let (request_sender, receiver) = mpsc::channel();
+    pub(crate) fn start(database: Arc<LogDatabase>) -> std::io::Result<Self> {
+        let (request_sender, request_receiver) = mpsc::channel();
         let failure = Arc::new(WriterFailure::default());
-        let durability_marks = database.open_durability_marks()?;
+        let marks_file = database.open_durability_marks()?;
         let flush_latency = Arc::<Histogram>::default();
         let writer_thread = WriterThread {
             database,
-            durability_marks,
+            marks_file,
             failure: Arc::clone(&failure),
             pending_deletions: VecDeque::new(),
             flush_count: 0,
             flush_latency: Arc::clone(&flush_latency),
         };
-        let thread = std::thread::Builder::new()
+        let join_handle = std::thread::Builder::new()
             .name("raft-log".to_owned())
-            .spawn(move || writer_thread.run(&receiver))?;
+            .spawn(move || writer_thread.run(&request_receiver))?;
         Ok(Self {
             request_sender,
             failure,
             flush_latency,
-            thread: Arc::new(OnceLock::from(thread)),
+            join_handle: Arc::new(OnceLock::from(join_handle)),
         })
     }
 
@@ -124,18 +124,18 @@ impl Writer {
 
     /// Queues a request. Returns `false` if the writer thread has exited; the request's completion
     /// sender is then dropped.
-    pub(crate) fn queue(&self, request: WriteRequest) -> bool {
+    pub(crate) fn try_enqueue(&self, request: WriteRequest) -> bool {
         self.request_sender.send(request).is_ok()
     }
 
     /// Queues a request and waits until it is durable.
-    pub(crate) async fn write(
+    pub(crate) async fn write_and_wait(
         &self,
         build_request: impl FnOnce(CompletionSender) -> WriteRequest,
     ) -> Result<(), StoreError> {
-        let (completion, receiver) = oneshot::channel();
-        self.queue(build_request(completion));
-        match receiver.await {
+        let (completion, completion_receiver) = oneshot::channel();
+        self.try_enqueue(build_request(completion));
+        match completion_receiver.await {
             Ok(result) => result,
             Err(_) => Err(self.error()),
         }
@@ -148,7 +148,7 @@ impl Writer {
         group_id: u16,
         departure: Departure,
     ) -> Result<(), StoreError> {
-        self.write(|completion| WriteRequest::RecordDeparture {
+        self.write_and_wait(|completion| WriteRequest::RecordDeparture {
             group_id,
             departure,
             completion,
@@ -170,20 +170,20 @@ impl Writer {
     /// Drops this handle and, if it was the last, blocks until the thread exits.
     pub(crate) fn stop(self) {
         let Self {
-            request_sender: requests,
-            thread,
+            request_sender,
+            join_handle: thread,
             ..
         } = self;
-        drop(requests);
-        if let Some(thread) = Arc::into_inner(thread).and_then(OnceLock::into_inner) {
-            let _ = thread.join();
+        drop(request_sender);
+        if let Some(join_handle) = Arc::into_inner(thread).and_then(OnceLock::into_inner) {
+            let _ = join_handle.join();
         }
     }
 }
 
 struct WriterThread {
-    database: Arc<Database>,
-    durability_marks: MarksFile,
+    database: Arc<LogDatabase>,
+    marks_file: MarksFile,
     failure: Arc<WriterFailure>,
     /// Purges whose entries have not all been deleted yet. Each is a group id and an exclusive end
     /// index: the group's entries below that index must be deleted.
@@ -193,20 +193,20 @@ struct WriterThread {
 }
 
 impl WriterThread {
-    fn run(mut self, requests: &mpsc::Receiver<WriteRequest>) {
+    fn run(mut self, request_receiver: &mpsc::Receiver<WriteRequest>) {
         let mut batch = Vec::new();
         loop {
             let first_request = if self.pending_deletions.is_empty() {
-                requests
+                request_receiver
                     .recv()
                     .map_err(|_| mpsc::RecvTimeoutError::Disconnected)
             } else {
-                requests.recv_timeout(PURGE_INTERVAL)
+                request_receiver.recv_timeout(PURGE_INTERVAL)
             };
             match first_request {
                 Ok(request) => {
                     batch.push(request);
-                    batch.extend(requests.try_iter().take(REQUESTS_PER_FLUSH_MAX - 1));
+                    batch.extend(request_receiver.try_iter().take(REQUESTS_PER_FLUSH_MAX - 1));
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
@@ -242,12 +242,12 @@ impl WriterThread {
                     group_id, entries, ..
                 } => {
                     for entry in entries {
-                        let bytes =
+                        let encoded_entry =
                             postcard::to_stdvec(entry).map_err(|error| StoreError::Writer {
                                 reason: format!("failed to encode a log entry: {error}"),
                             })?;
                         self.database
-                            .put_entry(*group_id, entry.log_id.index, &bytes)?;
+                            .put_entry(*group_id, entry.log_id.index, &encoded_entry)?;
                     }
                 }
                 WriteRequest::Vote { group_id, vote, .. } => {
@@ -258,7 +258,7 @@ impl WriterThread {
                     first_removed_index,
                     ..
                 } => {
-                    self.durability_marks
+                    self.marks_file
                         .lower_mark(*group_id, *first_removed_index)
                         .map_err(io_to_store_error)?;
                     self.database
@@ -279,7 +279,7 @@ impl WriterThread {
                     ..
                 } => {
                     if departure.is_cleaned_up {
-                        self.durability_marks
+                        self.marks_file
                             .lower_mark(*group_id, 0)
                             .map_err(io_to_store_error)?;
                         // Cancel the group's pending purges: if the replica rejoins, its new log
@@ -295,7 +295,7 @@ impl WriterThread {
         if let Some((group_id, end_index)) = self.pending_deletions.front().copied()
             && !self
                 .database
-                .purge_batch(group_id, 0, end_index, PURGE_BATCH_CHUNKS)?
+                .purge_entry_chunks(group_id, 0, end_index, PURGE_BATCH_CHUNKS)?
         {
             self.pending_deletions.pop_front();
         }
@@ -324,15 +324,11 @@ impl WriterThread {
                     group_id, entries, ..
                 } => {
                     let last_index = entries.last().map(|entry| entry.log_id.index);
-                    let mark = self
-                        .durability_marks
-                        .marks_by_group
-                        .entry(*group_id)
-                        .or_default();
+                    let mark = self.marks_file.marks_by_group.entry(*group_id).or_default();
                     mark.last_durable_index = last_index.or(mark.last_durable_index);
                 }
                 WriteRequest::Vote { group_id, vote, .. } => {
-                    self.durability_marks
+                    self.marks_file
                         .marks_by_group
                         .entry(*group_id)
                         .or_default()
@@ -343,11 +339,7 @@ impl WriterThread {
                     first_removed_index,
                     ..
                 } => {
-                    let mark = self
-                        .durability_marks
-                        .marks_by_group
-                        .entry(*group_id)
-                        .or_default();
+                    let mark = self.marks_file.marks_by_group.entry(*group_id).or_default();
                     mark.last_durable_index = mark
                         .last_durable_index
                         .min(first_removed_index.checked_sub(1));
@@ -357,11 +349,7 @@ impl WriterThread {
                     last_purged,
                     ..
                 } => {
-                    let mark = self
-                        .durability_marks
-                        .marks_by_group
-                        .entry(*group_id)
-                        .or_default();
+                    let mark = self.marks_file.marks_by_group.entry(*group_id).or_default();
                     mark.last_durable_index = mark.last_durable_index.max(Some(last_purged.index));
                 }
                 // The group's log has been removed. Reset its mark again, because an append earlier
@@ -371,7 +359,7 @@ impl WriterThread {
                     departure,
                     ..
                 } if departure.is_cleaned_up => {
-                    self.durability_marks
+                    self.marks_file
                         .marks_by_group
                         .entry(*group_id)
                         .or_default()
@@ -380,7 +368,7 @@ impl WriterThread {
                 WriteRequest::RecordDeparture { .. } => {}
             }
         }
-        self.durability_marks.write()
+        self.marks_file.write_marks()
     }
 }
 
@@ -398,7 +386,7 @@ fn complete_request(request: WriteRequest, result: &Result<(), StoreError>) {
             ..
         } => {
             drop(stall_guard);
-            completion.log_io_completed(result.clone().map_err(StoreError::into_io));
+            completion.log_io_completed(result.clone().map_err(StoreError::into_io_error));
         }
         WriteRequest::Vote { completion, .. }
         | WriteRequest::Truncate { completion, .. }

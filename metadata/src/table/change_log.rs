@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8; 8] = b"10-4keys";
 const FORMAT_VERSION: u16 = 1;
-const HEADER_BYTES: usize = 16;
+const FILE_HEADER_BYTES: usize = 16;
 const RECORD_HEADER_BYTES: usize = 28;
 const HASH_BYTES: usize = 8;
 const KEY_HEADER_BYTES: usize = 5;
@@ -39,12 +39,12 @@ const FILES_MAX: usize = 32;
 /// The change log of one metadata group.
 pub(super) struct ChangeLog {
     dir: PathBuf,
-    current_file: Mutex<CurrentFile>,
+    append_state: Mutex<AppendState>,
     max_file_bytes: usize,
 }
 
 #[derive(Default)]
-struct CurrentFile {
+struct AppendState {
     /// The file being appended to, and its length.
     file: Option<(File, usize)>,
     /// Suppresses repeated warnings until a write succeeds.
@@ -56,7 +56,7 @@ impl ChangeLog {
     pub(super) fn new(dir: PathBuf) -> Self {
         Self {
             dir,
-            current_file: Mutex::default(),
+            append_state: Mutex::default(),
             max_file_bytes: FILE_ROTATION_BYTES,
         }
     }
@@ -64,14 +64,14 @@ impl ChangeLog {
     /// Records the keys that the Raft log entries `log_indexes` are about to change. If the write
     /// fails, logs a warning and drops the record.
     pub(super) fn record_changes(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
-        let mut current_file = self.current_file.lock();
-        match self.append(&mut current_file, log_indexes, changes) {
-            Ok(()) => current_file.last_write_failed = false,
+        let mut append_state = self.append_state.lock();
+        match self.append(&mut append_state, log_indexes, changes) {
+            Ok(()) => append_state.last_write_failed = false,
             Err(error) => {
                 // The failed write may have left a partial record. Readers stop at a partial
                 // record, so the next record must start a new file.
-                current_file.file = None;
-                if !std::mem::replace(&mut current_file.last_write_failed, true) {
+                append_state.file = None;
+                if !std::mem::replace(&mut append_state.last_write_failed, true) {
                     tracing::warn!(
                         directory = %self.dir.display(),
                         %error,
@@ -84,22 +84,22 @@ impl ChangeLog {
 
     fn append(
         &self,
-        current_file: &mut CurrentFile,
+        append_state: &mut AppendState,
         log_indexes: &RangeInclusive<u64>,
         changes: &Changes,
     ) -> io::Result<()> {
         let record = encode_record(log_indexes, changes)?;
-        if current_file
+        if append_state
             .file
             .as_ref()
             .is_some_and(|(_, file_len)| *file_len >= self.max_file_bytes)
         {
-            current_file.file = None;
+            append_state.file = None;
         }
-        let (file, file_len) = match &mut current_file.file {
+        let (file, file_len) = match &mut append_state.file {
             Some(file) => file,
             no_open_file => {
-                no_open_file.insert((self.create_file(*log_indexes.start())?, HEADER_BYTES))
+                no_open_file.insert((self.create_file(*log_indexes.start())?, FILE_HEADER_BYTES))
             }
         };
         file.write_all(&record)?;
@@ -155,8 +155,8 @@ impl ChangeLog {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 file => file?,
             };
-            let mut records = RecordReader::from_file(&file)?;
-            while let Some(record) = records.next()? {
+            let mut record_reader = RecordReader::from_file(&file)?;
+            while let Some(record) = record_reader.next_record()? {
                 if *record.log_indexes.start() <= last_covered_index.saturating_add(1) {
                     last_covered_index = last_covered_index.max(*record.log_indexes.end());
                 }
@@ -172,7 +172,7 @@ impl ChangeLog {
 
     /// Deletes the files whose records cover no Raft log index above `last_index`. Always keeps the
     /// newest file.
-    pub(super) fn trim(&self, last_index: u64) -> io::Result<()> {
+    pub(super) fn trim_up_to(&self, last_index: u64) -> io::Result<()> {
         let files = self.list_files()?;
         let successor_files = files
             .iter()
@@ -205,7 +205,7 @@ impl ChangeLog {
     }
 }
 
-/// Removes a file. A missing file is not an error, because `trim` and `create_file` may remove the
+/// Removes a file. A missing file is not an error, because `trim_up_to` and `create_file` may remove the
 /// same file concurrently.
 fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     match fs::remove_file(path) {
@@ -214,8 +214,8 @@ fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     }
 }
 
-fn file_header() -> [u8; HEADER_BYTES] {
-    let mut bytes = [0; HEADER_BYTES];
+fn file_header() -> [u8; FILE_HEADER_BYTES] {
+    let mut bytes = [0; FILE_HEADER_BYTES];
     bytes[..8].copy_from_slice(MAGIC);
     bytes[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     bytes
@@ -272,7 +272,7 @@ impl ChangeRecord {
         while !rest.is_empty() {
             let (
                 [
-                    space,
+                    space_id,
                     prefix_len_low,
                     prefix_len_high,
                     suffix_len_low,
@@ -290,7 +290,7 @@ impl ChangeRecord {
             }
             key.truncate(prefix_len);
             key.extend_from_slice(suffix);
-            if let Err(error) = visitor(*Space::ALL.get(usize::from(*space))?, &key) {
+            if let Err(error) = visitor(*Space::ALL.get(usize::from(*space_id))?, &key) {
                 return Some(Err(error));
             }
             rest = tail;
@@ -313,13 +313,13 @@ impl<'a> RecordReader<&'a File> {
 impl<R: Read> RecordReader<R> {
     fn new(input: R) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(256 << 10, input);
-        let mut actual_header = [0; HEADER_BYTES];
+        let mut actual_header = [0; FILE_HEADER_BYTES];
         let is_header_valid =
             read_exact_or_eof(&mut input, &mut actual_header)? && actual_header == file_header();
         Ok(Self(is_header_valid.then_some(input)))
     }
 
-    fn next(&mut self) -> io::Result<Option<ChangeRecord>> {
+    fn next_record(&mut self) -> io::Result<Option<ChangeRecord>> {
         let Some(input) = &mut self.0 else {
             return Ok(None);
         };
@@ -366,8 +366,8 @@ impl ChangedKeys {
     /// times.
     pub(super) fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Result<(), TableError> {
         for file in &self.files {
-            let mut records = RecordReader::from_file(file)?;
-            while let Some(record) = records.next()? {
+            let mut record_reader = RecordReader::from_file(file)?;
+            while let Some(record) = record_reader.next_record()? {
                 if *record.log_indexes.end() > self.base_index
                     && *record.log_indexes.start() <= self.last_index
                 {
@@ -393,7 +393,7 @@ pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
     let Ok(mut reader) = RecordReader::new(bytes) else {
         return (0, 0);
     };
-    while let Ok(Some(record)) = reader.next() {
+    while let Ok(Some(record)) = reader.next_record() {
         record_count += 1;
         let _ = record.visit_keys(&mut |_, _| {
             key_count += 1;
@@ -467,7 +467,7 @@ mod tests {
         log.record_changes(&(20..=20), &changes_for_keys(&["d"]));
         assert_eq!(changed_keys_in_range(&log, 12, 20), None);
         assert_eq!(changed_keys_in_range(&log, 19, 20), key_set(&["d"]));
-        log.trim(19).unwrap();
+        log.trim_up_to(19).unwrap();
         assert_eq!(
             (
                 changed_keys_in_range(&log, 9, 12),

@@ -40,17 +40,17 @@ impl DamageTracker {
     }
 
     /// Returns a description of the first damage that was found.
-    pub(super) fn reason(&self) -> Option<&str> {
+    pub(super) fn damage_reason(&self) -> Option<&str> {
         self.damage_reason.get().map(String::as_str)
     }
 
-    /// Runs `read`, and records any damage that it reveals. A panic counts as damage: fjall panics
+    /// Runs `read_fn`, and records any damage that it reveals. A panic counts as damage: fjall panics
     /// on corruption that its checks miss.
     pub(super) fn read_and_detect_damage<T>(
         &self,
-        read: impl FnOnce() -> fjall::Result<T>,
+        read_fn: impl FnOnce() -> fjall::Result<T>,
     ) -> Result<T, TableError> {
-        let reason = match catch_unwind(AssertUnwindSafe(read)) {
+        let reason = match catch_unwind(AssertUnwindSafe(read_fn)) {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) if !is_damage(&error) => return Err(store_error(error)),
             Ok(Err(error)) => error.to_string(),
@@ -97,7 +97,7 @@ impl DamageTracker {
     }
 
     /// Removes both marker files. Called when the tables are removed.
-    pub(super) fn clear(&self) {
+    pub(super) fn remove_markers(&self) {
         remove_marker(&self.suspect_marker_path);
         remove_marker(&self.damage_marker_path);
     }

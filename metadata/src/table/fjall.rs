@@ -127,19 +127,19 @@ impl FjallStore {
 
     /// Discards the change log up to log index `last_index`.
     pub(crate) fn trim_change_log(&self, last_index: u64) -> Result<(), TableError> {
-        Ok(self.change_log.trim(last_index)?)
+        Ok(self.change_log.trim_up_to(last_index)?)
     }
 
     /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay
     /// until the new ones are complete.
     pub fn replace_from_snapshot(
         dir: &Path,
-        snapshot: &mut dyn Read,
+        snapshot_reader: &mut dyn Read,
     ) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create_durably(dir)?;
         let newest_generation_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
         let new_generation = Generation::open(dir, newest_generation_number + 1)?;
-        let summary = new_generation.load_and_make_current(dir, snapshot)?;
+        let summary = new_generation.load_and_make_current(dir, snapshot_reader)?;
         generations::remove_all_except(dir, Some(new_generation.number))?;
         Ok(summary)
     }
@@ -149,7 +149,7 @@ impl FjallStore {
         self.current_generation
             .load()
             .damage_tracker
-            .reason()
+            .damage_reason()
             .map(str::to_owned)
     }
 
@@ -271,7 +271,7 @@ impl Store for FjallStore {
         Ok(Box::new(self.consistent_view()))
     }
 
-    fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+    fn install(&self, snapshot_reader: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let _write_guard = self.write_lock.lock();
         let old_generation = self.current_generation.load_full();
         let generation_number = old_generation.number + 1;
@@ -285,7 +285,7 @@ impl Store for FjallStore {
         // Older generations may still have readers, and are removed once those finish.
         generations::remove(&self.dir, generation_number)?;
         let new_generation = Generation::open(&self.dir, generation_number)?;
-        let summary = new_generation.load_and_make_current(&self.dir, snapshot)?;
+        let summary = new_generation.load_and_make_current(&self.dir, snapshot_reader)?;
         self.current_generation.store(Arc::new(new_generation));
         old_generation.is_obsolete.store(true, Ordering::Release);
         Ok(summary)
@@ -328,10 +328,10 @@ impl Generation {
     fn load_and_make_current(
         &self,
         store_dir: &Path,
-        snapshot: &mut dyn Read,
+        snapshot_reader: &mut dyn Read,
     ) -> Result<SnapshotSummary, TableError> {
         let summary = self
-            .load_snapshot(snapshot)
+            .load_snapshot(snapshot_reader)
             .inspect_err(|_| self.is_obsolete.store(true, Ordering::Release))?;
         generations::set_current(store_dir, self.number)?;
         Ok(summary)
@@ -348,7 +348,7 @@ impl Generation {
             // Check the LSM tree's table files (SSTables) before opening the database. If fjall's
             // list of these files is damaged, opening deletes every file that the list omits.
             check_tables(&generation_dir).map_err(|error| to_table_error(error.into()))?;
-            first_missing_seqno = journal::first_missing_sequence(&generation_dir)?;
+            first_missing_seqno = journal::first_missing_sequence_number(&generation_dir)?;
         }
         let database = match open_database(&generation_dir) {
             Err(fjall::Error::JournalRecovery(_)) => {
@@ -449,10 +449,10 @@ impl Generation {
     }
 
     /// Durably loads a Raft snapshot into an empty generation.
-    fn load_snapshot(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+    fn load_snapshot(&self, snapshot_reader: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let start_ingestion = |space| self.keyspace(space).start_ingestion().map_err(store_error);
         let mut ingestion = Some((Space::Raft, start_ingestion(Space::Raft)?));
-        let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
+        let summary = snapshot::read_snapshot(snapshot_reader, &mut |space, key, value| {
             if let Some((_, previous_ingestion)) =
                 ingestion.take_if(|(current_space, _)| *current_space != space)
             {

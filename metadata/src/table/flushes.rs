@@ -43,9 +43,9 @@ mod tests {
 
     #[test]
     fn stall_duration_grows_only_while_no_memtable_is_flushed() {
-        let (mut monitor, start) = (FlushStallMonitor::default(), Instant::now());
+        let (mut monitor, start_time) = (FlushStallMonitor::default(), Instant::now());
         let mut stall_secs = |flushed_seqno, elapsed_secs| {
-            let now = start + Duration::from_secs(elapsed_secs);
+            let now = start_time + Duration::from_secs(elapsed_secs);
             monitor
                 .update_stall_duration(Space::Objects, flushed_seqno, now)
                 .as_secs()

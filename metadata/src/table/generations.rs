@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CURRENT_FILE: &str = "CURRENT";
 const GENERATION_PREFIX: &str = "gen-";
 
-pub(super) fn generation_path(store_dir: &Path, number: u64) -> PathBuf {
-    store_dir.join(format!("{GENERATION_PREFIX}{number}"))
+pub(super) fn generation_path(store_dir: &Path, generation_number: u64) -> PathBuf {
+    store_dir.join(format!("{GENERATION_PREFIX}{generation_number}"))
 }
 
 /// Returns the current generation's number, or `None` for a new store.
@@ -31,10 +31,10 @@ pub(super) fn read_current(store_dir: &Path) -> Result<Option<u64>, TableError> 
 }
 
 /// Makes a generation the current one, durably.
-pub(super) fn set_current(store_dir: &Path, number: u64) -> Result<(), TableError> {
+pub(super) fn set_current(store_dir: &Path, generation_number: u64) -> Result<(), TableError> {
     let temp_path = store_dir.join("CURRENT.new");
     let mut file = File::create(&temp_path)?;
-    writeln!(file, "{number}")?;
+    writeln!(file, "{generation_number}")?;
     file.sync_all()?;
     fs::rename(&temp_path, store_dir.join(CURRENT_FILE))?;
     // One sync of `store_dir` makes both the rename and the creation of the generation's directory
@@ -67,9 +67,9 @@ pub(super) fn remove_all_except(
 }
 
 /// Removes a generation's directory and its damage marker files, if they exist.
-pub(super) fn remove(store_dir: &Path, number: u64) -> Result<(), TableError> {
-    let path = generation_path(store_dir, number);
-    DamageTracker::for_generation(&path).clear();
+pub(super) fn remove(store_dir: &Path, generation_number: u64) -> Result<(), TableError> {
+    let path = generation_path(store_dir, generation_number);
+    DamageTracker::for_generation(&path).remove_markers();
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),
@@ -88,7 +88,7 @@ impl Drop for DirRemover {
         if !self.should_remove.load(Ordering::Acquire) {
             return;
         }
-        self.damage_tracker.clear();
+        self.damage_tracker.remove_markers();
         if let Err(error) = fs::remove_dir_all(&self.path) {
             tracing::warn!(
                 path = %self.path.display(),

@@ -64,11 +64,11 @@ fn write_increment_in_runs(
 }
 
 /// Reads an increment one chunk at a time. Verifies each chunk's hash, then passes its changes to
-/// `visit`. A later chunk may still be corrupt, so the caller must discard all changes if this
+/// `visit_changes`. A later chunk may still be corrupt, so the caller must discard all changes if this
 /// function fails.
 pub fn read_increment(
     input: &mut dyn Read,
-    visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,
+    visit_changes: &mut dyn FnMut(Changes) -> Result<(), TableError>,
 ) -> Result<SnapshotSummary, TableError> {
     read_chunks(input, MAGIC, &mut |mut chunk| {
         let (mut changes, mut row_count) = (Changes::default(), 0);
@@ -79,7 +79,7 @@ pub fn read_increment(
             row_count += 1;
             chunk = rest;
         }
-        visit(changes)?;
+        visit_changes(changes)?;
         Ok(row_count)
     })
 }

@@ -186,7 +186,7 @@ pub trait Store: Send + Sync + 'static {
     /// not call this method or `commit`.
     fn read<R>(
         &self,
-        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+        read_fn: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError>;
 
     /// Applies changes atomically, but not durably. A crash may lose the commits made since the

@@ -21,9 +21,9 @@ impl MemoryStore {
 impl Store for MemoryStore {
     fn read<R>(
         &self,
-        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+        read_fn: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
-        read(&**self.table.read())
+        read_fn(&**self.table.read())
     }
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
         Arc::make_mut(&mut self.table.write()).apply(changes);

@@ -44,7 +44,7 @@ pub struct SledStore {
 /// snapshot is installed into the unused tree, so the old state stays intact until the install is
 /// complete.
 struct CurrentTree {
-    number: u8,
+    tree_number: u8,
     tree: sled::Tree,
 }
 
@@ -81,10 +81,7 @@ impl SledStore {
             database,
             store_name: store_name.to_owned(),
             sync_fn,
-            current_tree: Mutex::new(CurrentTree {
-                number: tree_number,
-                tree,
-            }),
+            current_tree: Mutex::new(CurrentTree { tree_number, tree }),
             mirror,
         })
     }
@@ -98,11 +95,11 @@ impl SledStore {
 impl Store for SledStore {
     fn read<R>(
         &self,
-        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+        read_fn: impl FnOnce(&dyn Table) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
         // Hold the lock while reading, instead of cloning the `Arc`. If a clone existed, the next
         // commit would have to copy the whole mirror.
-        read(&**self.mirror.read())
+        read_fn(&**self.mirror.read())
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
@@ -137,15 +134,15 @@ impl Store for SledStore {
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let mut current_tree = self.current_tree.lock();
-        let tree_number = 1 - current_tree.number;
+        let new_tree_number = 1 - current_tree.tree_number;
         self.database
-            .drop_tree(tree_name(&self.store_name, tree_number))
+            .drop_tree(tree_name(&self.store_name, new_tree_number))
             .map_err(store_error)?;
-        let tree = self
+        let new_tree = self
             .database
-            .open_tree(tree_name(&self.store_name, tree_number))
+            .open_tree(tree_name(&self.store_name, new_tree_number))
             .map_err(store_error)?;
-        let mut mirror = MemoryTable::default();
+        let mut new_mirror = MemoryTable::default();
         let (mut batch, mut batch_chunk_count) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
             for (chunk_number, chunk) in split_into_chunks(value).enumerate() {
@@ -153,26 +150,27 @@ impl Store for SledStore {
                 batch_chunk_count += 1;
             }
             if batch_chunk_count >= INSTALL_BATCH_CHUNKS {
-                tree.apply_batch(std::mem::take(&mut batch))
+                new_tree
+                    .apply_batch(std::mem::take(&mut batch))
                     .map_err(store_error)?;
                 batch_chunk_count = 0;
             }
-            mirror.put(space, key.to_vec(), value.to_vec());
+            new_mirror.put(space, key.to_vec(), value.to_vec());
             Ok(())
         })?;
-        tree.apply_batch(batch).map_err(store_error)?;
+        new_tree.apply_batch(batch).map_err(store_error)?;
         self.flush_and_sync()?;
         self.database
-            .insert(current_tree_key(&self.store_name), &[tree_number])
+            .insert(current_tree_key(&self.store_name), &[new_tree_number])
             .map_err(store_error)?;
         self.flush_and_sync()?;
-        *self.mirror.write() = Arc::new(mirror);
+        *self.mirror.write() = Arc::new(new_mirror);
         *current_tree = CurrentTree {
-            number: tree_number,
-            tree,
+            tree_number: new_tree_number,
+            tree: new_tree,
         };
         self.database
-            .drop_tree(tree_name(&self.store_name, 1 - tree_number))
+            .drop_tree(tree_name(&self.store_name, 1 - new_tree_number))
             .map_err(store_error)?;
         Ok(summary)
     }
@@ -236,17 +234,17 @@ fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
                 tree_key.len()
             ))
         };
-        let (&space, rest) = tree_key.split_first().ok_or_else(corruption_error)?;
+        let (&space_number, rest) = tree_key.split_first().ok_or_else(corruption_error)?;
         let space = *Space::ALL
-            .get(usize::from(space))
+            .get(usize::from(space_number))
             .ok_or_else(corruption_error)?;
-        let (tree_key, &chunk_number) = rest
+        let (key, &chunk_number) = rest
             .split_last_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
-        let (&chunk_count_bytes, chunk) = chunk
+        let (&chunk_count_bytes, chunk_data) = chunk
             .split_first_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
-        let row_key = (space, tree_key.to_vec());
+        let row_key = (space, key.to_vec());
         chunk_counts.insert(
             row_key.clone(),
             usize::from(u16::from_be_bytes(chunk_count_bytes)),
@@ -254,7 +252,7 @@ fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         chunks_by_row
             .entry(row_key)
             .or_default()
-            .insert(u16::from_be_bytes(chunk_number), chunk.to_vec());
+            .insert(u16::from_be_bytes(chunk_number), chunk_data.to_vec());
     }
     let mut table = MemoryTable::default();
     for ((space, key), chunks) in chunks_by_row {

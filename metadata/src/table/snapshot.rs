@@ -48,9 +48,9 @@ pub enum SnapshotError {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotSummary {
-    pub rows: u64,
+    pub row_count: u64,
     /// Total length of the stream, including its header and hashes.
-    pub bytes: u64,
+    pub stream_bytes: u64,
     /// The stream's final running hash. Equal tables have equal digests.
     pub digest: [u8; HASH_BYTES],
 }
@@ -81,7 +81,7 @@ pub(super) struct RowStreamWriter<'a> {
     out: &'a mut dyn Write,
     hasher: blake3::Hasher,
     chunk: Vec<u8>,
-    rows: u64,
+    row_count: u64,
     written_bytes: u64,
 }
 
@@ -92,7 +92,7 @@ impl<'a> RowStreamWriter<'a> {
             out,
             hasher: blake3::Hasher::new(),
             chunk: Vec::new(),
-            rows: 0,
+            row_count: 0,
             written_bytes: 0,
         };
         writer.write_hashed(&encode_header(magic))?;
@@ -116,7 +116,7 @@ impl<'a> RowStreamWriter<'a> {
         );
         self.chunk.extend_from_slice(key);
         self.chunk.extend_from_slice(value.unwrap_or_default());
-        self.rows += 1;
+        self.row_count += 1;
         if self.chunk.len() >= CHUNK_TARGET_BYTES {
             self.flush_chunk()?;
         }
@@ -139,12 +139,12 @@ impl<'a> RowStreamWriter<'a> {
     pub(super) fn finish(mut self) -> Result<SnapshotSummary, TableError> {
         self.flush_chunk()?;
         self.write_hashed(&0u32.to_le_bytes())?;
-        self.write_hashed(&self.rows.to_le_bytes())?;
+        self.write_hashed(&self.row_count.to_le_bytes())?;
         let digest = self.write_running_hash()?;
         self.out.flush()?;
         Ok(SnapshotSummary {
-            rows: self.rows,
-            bytes: self.written_bytes,
+            row_count: self.row_count,
+            stream_bytes: self.written_bytes,
             digest,
         })
     }
@@ -198,7 +198,7 @@ pub(super) fn read_snapshot(
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
-    visit: &mut dyn FnMut(&[u8]) -> Result<u64, TableError>,
+    process_chunk: &mut dyn FnMut(&[u8]) -> Result<u64, TableError>,
 ) -> Result<SnapshotSummary, TableError> {
     let mut reader = RowStreamReader {
         input,
@@ -214,16 +214,16 @@ pub(super) fn read_chunks(
     loop {
         let mut chunk_len_bytes = [0; 4];
         reader.read_hashed(&mut chunk_len_bytes)?;
-        let chunk_len_bytes = u32::from_le_bytes(chunk_len_bytes) as usize;
-        if chunk_len_bytes == 0 {
+        let chunk_len = u32::from_le_bytes(chunk_len_bytes) as usize;
+        if chunk_len == 0 {
             break;
         }
-        if chunk_len_bytes > CHUNK_BYTES_MAX {
+        if chunk_len > CHUNK_BYTES_MAX {
             return Err(SnapshotError::Corrupt.into());
         }
-        reader.read_chunk(chunk_len_bytes, &mut chunk)?;
+        reader.read_chunk(chunk_len, &mut chunk)?;
         reader.read_and_verify_hash()?;
-        row_count += visit(&chunk)?;
+        row_count += process_chunk(&chunk)?;
     }
     let mut stored_row_count = [0; 8];
     reader.read_hashed(&mut stored_row_count)?;
@@ -232,8 +232,8 @@ pub(super) fn read_chunks(
         return Err(SnapshotError::Corrupt.into());
     }
     Ok(SnapshotSummary {
-        rows: row_count,
-        bytes: reader.consumed_bytes,
+        row_count,
+        stream_bytes: reader.consumed_bytes,
         digest,
     })
 }
@@ -316,8 +316,8 @@ fn visit_chunk(
 /// Splits a chunk into its first row and the remaining bytes.
 pub(super) fn split_first_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
     let (row_header, rest) = chunk.split_first_chunk::<ROW_HEADER_BYTES>()?;
-    let [space, k0, k1, k2, k3, v0, v1, v2, v3] = *row_header;
-    let space = *Space::ALL.get(usize::from(space))?;
+    let [space_number, k0, k1, k2, k3, v0, v1, v2, v3] = *row_header;
+    let space = *Space::ALL.get(usize::from(space_number))?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes([k0, k1, k2, k3]) as usize)?;
     if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
         return None;

@@ -87,7 +87,7 @@ fn sample_table() -> MemoryTable {
 fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
     let snapshot = snapshot_bytes(&sample_table());
     let store = MemoryStore::new();
-    let is_rejected_without_changes = |snapshot: &[u8]| {
+    let assert_rejected_and_check_empty = |snapshot: &[u8]| {
         let error = store.install(&mut &*snapshot).unwrap_err();
         assert!(matches!(error, TableError::Snapshot(_)), "{error}");
         store
@@ -99,7 +99,7 @@ fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
         .chain(snapshot.len() - 40..snapshot.len())
     {
         assert!(
-            is_rejected_without_changes(&snapshot[..length]),
+            assert_rejected_and_check_empty(&snapshot[..length]),
             "a snapshot truncated to {length} bytes changed the store"
         );
     }
@@ -111,13 +111,13 @@ fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
     {
         altered_bytes[offset] ^= 0x10;
         assert!(
-            is_rejected_without_changes(&altered_bytes),
+            assert_rejected_and_check_empty(&altered_bytes),
             "a snapshot altered at offset {offset} changed the store"
         );
         altered_bytes[offset] ^= 0x10;
     }
     let summary = store.install(&mut snapshot.as_slice()).unwrap();
-    assert_eq!(summary.bytes, snapshot.len() as u64);
+    assert_eq!(summary.stream_bytes, snapshot.len() as u64);
     assert_eq!(
         store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
         snapshot
@@ -212,21 +212,25 @@ fn copy_dir(source_dir: &Path, destination_dir: &Path) {
 fn changes_for_commit(commit_number: u64) -> Changes {
     let empty_table = MemoryTable::default();
     let mut overlay = Overlay::new(&empty_table);
-    let encode_key = |commit_number: u64| commit_number.to_be_bytes().to_vec();
-    for (position, space) in (0u64..).zip([
+    let encode_key = |number: u64| number.to_be_bytes().to_vec();
+    for (space_index, space) in (0u64..).zip([
         Space::Objects,
         Space::Stripes,
         Space::Replies,
         Space::ReplacedVersions,
     ]) {
-        overlay.put(space, encode_key(commit_number), vec![position as u8; 300]);
+        overlay.put(
+            space,
+            encode_key(commit_number),
+            vec![space_index as u8; 300],
+        );
         overlay.put(
             space,
             encode_key(commit_number % 7),
             encode_key(commit_number),
         );
-        if let Some(old_number) = commit_number.checked_sub(9) {
-            overlay.remove(space, &encode_key(old_number));
+        if let Some(old_commit_number) = commit_number.checked_sub(9) {
+            overlay.remove(space, &encode_key(old_commit_number));
         }
     }
     overlay.put(Space::Raft, b"applied".to_vec(), encode_key(commit_number));
@@ -447,13 +451,13 @@ fn memtables_are_flushed_despite_busy_worker() {
         .recv_timeout(Duration::from_secs(100))
         .expect("the commits should not block");
     writer.join().unwrap();
-    let (start_time, mut flush_stall) = (Instant::now(), Duration::MAX);
-    while flush_stall > Duration::ZERO || store.memtable_bytes() > 9 << 20 {
+    let (start_time, mut flush_stall_duration) = (Instant::now(), Duration::MAX);
+    while flush_stall_duration > Duration::ZERO || store.memtable_bytes() > 9 << 20 {
         assert!(
             start_time.elapsed() < Duration::from_secs(100),
-            "the memtables have not been flushed for {flush_stall:?}"
+            "the memtables have not been flushed for {flush_stall_duration:?}"
         );
-        flush_stall = store.flush_stall_duration(Instant::now());
+        flush_stall_duration = store.flush_stall_duration(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -463,7 +467,7 @@ fn commits_are_atomic_to_readers_during_flush() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     let (first_space, last_space) = (Space::Raft, Space::ReleaseQueue);
-    let write_commits = || {
+    let commit_large_batches = || {
         for commit_number in 0..25u8 {
             let empty_table = MemoryTable::default();
             let mut overlay = Overlay::new(&empty_table);
@@ -481,7 +485,7 @@ fn commits_are_atomic_to_readers_during_flush() {
         }
     };
     std::thread::scope(|scope| {
-        let writer = scope.spawn(write_commits);
+        let writer = scope.spawn(commit_large_batches);
         while !writer.is_finished() {
             let result = store
                 .read(|table| Ok((table.get(first_space, &[0])?, table.get(last_space, &[0])?)));
@@ -603,7 +607,7 @@ fn sstables_survive_damaged_manifest() {
 }
 
 #[test]
-fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
+fn journal_corruption_before_last_flush_is_reported_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     for key in 0..9 {
@@ -654,26 +658,26 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
 }
 
 #[test]
-fn suspect_marker_makes_open_verify_all_rows() {
+fn doubted_marker_file_makes_open_verify_all_rows() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     store
         .install(&mut snapshot_bytes(&sample_table()).as_slice())
         .unwrap();
     drop(store);
-    let suspect_marker = dir.path().join("gen-2.doubted");
-    std::fs::write(&suspect_marker, "").unwrap();
+    let doubted_marker_path = dir.path().join("gen-2.doubted");
+    std::fs::write(&doubted_marker_path, "").unwrap();
     assert_eq!(FjallStore::open(dir.path()).unwrap().damage_reason(), None);
-    assert!(!suspect_marker.exists());
+    assert!(!doubted_marker_path.exists());
     corrupt_sstable_files(dir.path(), Space::ReleaseQueue);
-    std::fs::write(&suspect_marker, "").unwrap();
+    std::fs::write(&doubted_marker_path, "").unwrap();
     assert!(
         FjallStore::open(dir.path())
             .unwrap()
             .damage_reason()
             .is_some()
     );
-    assert!(!suspect_marker.exists());
+    assert!(!doubted_marker_path.exists());
 }
 
 #[test]
@@ -722,10 +726,10 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
     let thresholds = CompactionThresholds {
         min_tombstones: 1000,
         level_bytes_max: 1 << 20,
-        free_bytes: 1 << 30,
+        free_disk_bytes: 1 << 30,
     };
     let low_space_thresholds = CompactionThresholds {
-        free_bytes: 1 << 20,
+        free_disk_bytes: 1 << 20,
         ..thresholds
     };
     assert!(
@@ -769,7 +773,7 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
     ));
     let sstable_bytes: u64 = std::fs::read_dir(tables_dir)
         .unwrap()
-        .map(|table| table.unwrap().metadata().unwrap().len())
+        .map(|sstable_entry| sstable_entry.unwrap().metadata().unwrap().len())
         .sum();
     assert!(
         sstable_bytes < 30_000_000,

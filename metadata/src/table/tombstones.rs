@@ -36,16 +36,16 @@ pub(crate) struct CompactionThresholds {
     pub(super) level_bytes_max: u64,
     /// Current free disk space. A merge deletes its input only after it has written its output, so
     /// compaction is skipped if the output might not fit.
-    pub(super) free_bytes: u64,
+    pub(super) free_disk_bytes: u64,
 }
 
 impl CompactionThresholds {
-    /// Returns the default thresholds for a disk with `free_bytes` free.
-    pub(crate) fn with_free_space(free_bytes: u64) -> Self {
+    /// Returns the default thresholds for a disk with `free_disk_bytes` free.
+    pub(crate) fn with_free_space(free_disk_bytes: u64) -> Self {
         Self {
             min_tombstones: 1_000_000,
             level_bytes_max: 8 << 20,
-            free_bytes,
+            free_disk_bytes,
         }
     }
 }
@@ -86,7 +86,7 @@ impl TombstoneCompactor {
         {
             return Ok(false);
         }
-        if thresholds.free_bytes
+        if thresholds.free_disk_bytes
             < tree
                 .disk_space()
                 .min(MERGE_SSTABLES_MAX * thresholds.level_bytes_max)

@@ -13,7 +13,7 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
 async fn replica_with_lost_store_cannot_reuse_its_id() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    writer.write("key", 1).await;
+    writer.put_object("key", 1).await;
     cluster.stop_replica(3).await;
 
     // If only the log is lost, the replica detects the loss from its own directory.
@@ -33,7 +33,7 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     let bootstrap_config = MetadataServerConfig {
         may_bootstrap: true,
-        ..cluster.config(3)
+        ..cluster.server_config(3)
     };
     let error = MetadataServer::start(bootstrap_config).await.err().unwrap();
     assert!(
@@ -43,12 +43,12 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
         ),
         "{error}"
     );
-    writer.write("key", 2).await;
+    writer.put_object("key", 2).await;
     assert_eq!(writer.read_etag_byte("key").await, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port() {
+async fn start_rejects_second_bootstrap_foreign_directory_and_busy_port() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
     let new_replica_config = |cluster: &Cluster, id| {
@@ -56,7 +56,7 @@ async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port()
             may_bootstrap: true,
             id,
             dir: cluster.replica_dir(id),
-            ..cluster.config(1)
+            ..cluster.server_config(1)
         };
         config.listen_address = free_address();
         config.peers.insert(id, config.listen_address.into());
@@ -83,7 +83,7 @@ async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port()
     );
     let port_in_use_config = MetadataServerConfig {
         listen_address: cluster.addresses[&1],
-        ..cluster.config(2)
+        ..cluster.server_config(2)
     };
     let error = MetadataServer::start(port_in_use_config)
         .await
@@ -101,7 +101,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         Instant::now(),
     );
     let is_marker_complete =
-        |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
+        |marker_path| std::fs::read_to_string(marker_path).is_ok_and(|text| text.ends_with('\n'));
     while !marker_paths.iter().flatten().all(is_marker_complete) {
         assert!(
             start_time.elapsed() < TIMEOUT,
@@ -115,7 +115,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
     // Without `may_bootstrap`, every replica reports the data loss and fails to start.
-    let start_futures = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
+    let start_futures = [1, 2, 3].map(|id| MetadataServer::start(cluster.server_config(id)));
     for result in futures::future::join_all(start_futures).await {
         let error = result
             .err()
@@ -128,10 +128,10 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
 
     // Set `may_bootstrap` on replica 2, which did not bootstrap the original cluster. The replica
     // must fail to start until all its bootstrap marker files are removed.
-    let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
+    let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.server_config(id))));
     let config = MetadataServerConfig {
         may_bootstrap: true,
-        ..cluster.config(2)
+        ..cluster.server_config(2)
     };
     let marker_paths = cluster.bootstrap_marker_paths(2);
     let assert_bootstrap_rejected = async |expected_markers: &[PathBuf]| {
@@ -181,11 +181,11 @@ async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_user_is_required_only_until_bootstrap_completes() {
     let mut cluster = Cluster::new_unstarted(2_000).await;
-    cluster.start_together(&[2, 3], false).await;
+    cluster.start_replicas_concurrently(&[2, 3], false).await;
     let config_without_root = MetadataServerConfig {
         may_bootstrap: true,
         root_user: None,
-        ..cluster.config(1)
+        ..cluster.server_config(1)
     };
     let marker_path = &config_without_root.bootstrap_markers[0];
     std::fs::write(marker_path, "another cluster\n").unwrap();
@@ -238,7 +238,7 @@ async fn flipped_bit_in_log_is_detected() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..50 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     cluster.stop_replica(2).await;
     let db_path = cluster.replica_dir(2).join("log/db");
@@ -251,6 +251,6 @@ async fn flipped_bit_in_log_is_detected() {
     std::fs::write(&db_path, db_contents).unwrap();
     let error = cluster.start_replica(2).await.unwrap_err();
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
-    writer.write("key-20", 99).await;
+    writer.put_object("key-20", 99).await;
     assert_eq!(writer.read_etag_byte("key-20").await, Some(99));
 }

@@ -15,9 +15,9 @@ async fn set_iam_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> C
         .map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned())))
         .collect();
     retry_until_outcome_known(async || {
-        let revision = metadata.refresh_config().await?.identities.revision;
+        let expected_revision = metadata.refresh_config().await?.identities.revision;
         let change = IdentityChange {
-            expected_revision: revision,
+            expected_revision,
             documents: documents.clone(),
             ..IdentityChange::default()
         };
@@ -30,10 +30,10 @@ async fn set_iam_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> C
 
 /// Writes 5 MiB of IAM documents, so that the configuration takes several pages.
 async fn write_large_config(metadata: &Metadata) {
-    for number in 0..25 {
+    for document_number in 0..25 {
         set_iam_documents(
             metadata,
-            &[(&format!("m/{number}"), &"x".repeat(205 << 10))],
+            &[(&format!("m/{document_number}"), &"x".repeat(205 << 10))],
         )
         .await
         .unwrap();

@@ -6,12 +6,12 @@ use crate::members::{purge_logs, wait_until_caught_up};
 use crate::splits::{fetch_split_status, start_split, wait_until_split_finishes};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::{Metadata, MetadataClientOptions};
 use tenfour_types::MetaGroupId;
 
 /// Directory name of the fjall keyspace for `Space::Objects`. fjall numbers keyspaces from 1, in
 /// order of creation.
-const OBJECTS_KEYSPACE: &str = "4";
+const OBJECTS_KEYSPACE_DIR_NAME: &str = "4";
 
 /// Starts a cluster, writes objects and stops replica 3. Returns the cluster and the writer.
 ///
@@ -21,14 +21,14 @@ async fn start_cluster_with_sstables() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataConfig {
+    let config = MetadataClientOptions {
         timeout: TIMEOUT,
         ..cluster.client_config()
     };
     let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
     cluster.stop_replica(3).await;
     for number in 0..60u8 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.start_replica(3).await.unwrap();
@@ -53,8 +53,7 @@ fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_na
         keyspace_dir_name.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0")
     });
     let mut damaged_file_count = 0;
-    for sstable_path in
-        keyspace_dirs.flat_map(|keyspace_dir_name| list_dir(keyspace_dir_name.join("tables")))
+    for sstable_path in keyspace_dirs.flat_map(|keyspace_dir| list_dir(keyspace_dir.join("tables")))
     {
         let mut file_contents = std::fs::read(&sstable_path).unwrap();
         file_contents[60..68]
@@ -114,10 +113,10 @@ async fn damaged_tables_are_replaced_with_a_peers_copy_after_apply_fails() {
     corrupt_sstable_files(
         &cluster.replica_dir(3),
         writer.group_of("key-7"),
-        Some(OBJECTS_KEYSPACE),
+        Some(OBJECTS_KEYSPACE_DIR_NAME),
     );
     cluster.start_replica(3).await.unwrap();
-    writer.write("key-7", 99).await;
+    writer.put_object("key-7", 99).await;
     wait_until_replicas_match(&mut cluster, &writer.metadata).await;
     // If all keyspaces are corrupt, the damage is already detected at startup.
     cluster.stop_replica(3).await;
@@ -126,7 +125,7 @@ async fn damaged_tables_are_replaced_with_a_peers_copy_after_apply_fails() {
         .index_groups()
         .into_iter()
         .for_each(|group| corrupt_sstable_files(&cluster.replica_dir(3), group, None));
-    writer.write("key-8", 98).await;
+    writer.put_object("key-8", 98).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_replicas_match(&mut cluster, &writer.metadata).await;
     cluster.stop_replica(1).await;
@@ -139,24 +138,28 @@ async fn damaged_tables_are_replaced_with_a_peers_copy_after_apply_fails() {
 async fn leader_with_damaged_table_steps_down() {
     let (mut cluster, writer) = start_cluster_with_sstables().await;
     let group = writer.group_of("key-7");
-    corrupt_sstable_files(&cluster.replica_dir(3), group, Some(OBJECTS_KEYSPACE));
+    corrupt_sstable_files(
+        &cluster.replica_dir(3),
+        group,
+        Some(OBJECTS_KEYSPACE_DIR_NAME),
+    );
     cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         wait_until_caught_up(&writer.metadata, 3).await;
-        let leader = wait_for_leader(&writer.metadata, group).await;
-        if leader == 3 {
+        let leader_id = wait_for_leader(&writer.metadata, group).await;
+        if leader_id == 3 {
             break;
         }
         assert!(
             Instant::now() < deadline,
             "replica 3 did not become the leader"
         );
-        cluster.stop_replica(leader).await;
-        while wait_for_leader(&writer.metadata, group).await == leader {
+        cluster.stop_replica(leader_id).await;
+        while wait_for_leader(&writer.metadata, group).await == leader_id {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        cluster.start_replica(leader).await.unwrap();
+        cluster.start_replica(leader_id).await.unwrap();
     }
     let mut read_future = std::pin::pin!(writer.read_etag_byte("key-7"));
     let etag_byte = loop {
@@ -170,16 +173,16 @@ async fn leader_with_damaged_table_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
+async fn replica_joins_child_group_despite_damaged_child_tables() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let config = MetadataConfig {
+    let config = MetadataClientOptions {
         timeout: TIMEOUT,
         ..cluster.client_config()
     };
     let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
     for number in 0..60u8 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     // Stop replica 3 to keep the split pending. A split moves part of a parent group's keys to a
     // new child group. It cannot finish until every replica has copied the parent's tables for the
@@ -189,7 +192,7 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     let child_group = start_split(metadata, writer.group_of("key-7")).await;
     while fetch_split_status(metadata)
         .await
-        .current
+        .current_split
         .unwrap()
         .replicas_with_copy
         != [1, 2].into()
@@ -201,10 +204,14 @@ async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop_replica(1).await;
-    corrupt_sstable_files(&cluster.replica_dir(1), child_group, Some(OBJECTS_KEYSPACE));
+    corrupt_sstable_files(
+        &cluster.replica_dir(1),
+        child_group,
+        Some(OBJECTS_KEYSPACE_DIR_NAME),
+    );
     cluster.start_replica(1).await.unwrap();
     // Replica 1 cannot apply this write to its damaged copy of the child group's tables.
-    writer.write("key-7", 99).await;
+    writer.put_object("key-7", 99).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_split_finishes(&mut cluster, metadata).await;
     // With replica 2 stopped, a majority requires replica 1.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::Heartbeat;
 use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::{IndexQuery, Precondition};
-use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError, MetadataStatus};
+use tenfour_metadata_client::{Metadata, MetadataClientOptions, MetadataError, MetadataStatus};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_takes_under_3_seconds_and_loses_nothing() {
@@ -39,7 +39,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
                     let start_time = Instant::now();
                     let write_count = write_counts[usize::from(task_index)].load(Ordering::Relaxed);
                     writer
-                        .write(&format!("{task_index}/0"), write_count as u8)
+                        .put_object(&format!("{task_index}/0"), write_count as u8)
                         .await;
                     max_latency_ms
                         .fetch_max(start_time.elapsed().as_millis() as u64, Ordering::Relaxed);
@@ -60,35 +60,31 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             .unwrap(),
         Ok(IndexSuccess::Done)
     );
-    writer.write("twice", 2).await;
+    writer.put_object("twice", 2).await;
 
     // Require two fast failovers in a row, to show that one election does not delay the next. A
     // busy machine may miss the time limit, so allow retries.
-    let mut fast_failover_count = 0;
+    let mut consecutive_fast_failovers = 0;
     for attempt in 1.. {
         max_latency_ms.store(0, Ordering::Relaxed);
         let stopped_leader_id = wait_for_leader(&writer.metadata, group).await;
         cluster.stop_replica(stopped_leader_id).await;
-        let initial_counts = write_counts
+        let write_counts_at_failover = write_counts
             .each_ref()
             .map(|write_count| write_count.load(Ordering::Relaxed));
         // Wait until every task has completed the write that was in flight, and one more.
-        while write_counts
-            .iter()
-            .zip(initial_counts)
-            .any(|(write_count, initial_count)| {
-                write_count.load(Ordering::Relaxed) < initial_count + 2
-            })
-        {
+        while write_counts.iter().zip(write_counts_at_failover).any(
+            |(write_count, initial_count)| write_count.load(Ordering::Relaxed) < initial_count + 2,
+        ) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let slowest_write_ms = max_latency_ms.load(Ordering::Relaxed);
-        fast_failover_count = if slowest_write_ms < 3000 {
-            fast_failover_count + 1
+        consecutive_fast_failovers = if slowest_write_ms < 3000 {
+            consecutive_fast_failovers + 1
         } else {
             0
         };
-        if fast_failover_count == 2 {
+        if consecutive_fast_failovers == 2 {
             break;
         }
         assert!(
@@ -131,9 +127,9 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let (cluster, writer, group, old_leader_id) = loop {
         let mut cluster = Cluster::start().await;
         let writer = ObjectWriter::new(cluster.connect().await).await;
-        if let Some((group, old_leader)) = group_sharing_leader_with_group_0(&writer.metadata).await
+        if let Some((group, leader_id)) = group_sharing_leader_with_group_0(&writer.metadata).await
         {
-            break (cluster, writer, group, old_leader);
+            break (cluster, writer, group, leader_id);
         }
         // The test needs a group that has the same leader as group 0. On a busy machine there may
         // be none, so try again with a new cluster.
@@ -144,13 +140,13 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         .find(|key| writer.group_of(key) == group)
         .unwrap();
     let key = key.as_str();
-    writer.write(key, 1).await;
+    writer.put_object(key, 1).await;
     // Create a client that knows only the old leader's address.
-    let old_leader_config = MetadataConfig {
+    let old_leader_config = MetadataClientOptions {
         replica_addresses: vec![cluster.addresses[&old_leader_id].into()],
         ..cluster.client_config()
     };
-    let old_leader_client = Metadata::connect(MetadataConfig {
+    let old_leader_client = Metadata::connect(MetadataClientOptions {
         timeout: Duration::from_secs(2),
         ..old_leader_config
     })
@@ -170,7 +166,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         .iter()
         .filter(|(id, _)| **id != old_leader_id)
         .map(|(_, address)| (*address).into());
-    let majority_config = MetadataConfig {
+    let majority_config = MetadataClientOptions {
         replica_addresses: other_addresses.collect(),
         ..cluster.client_config()
     };
@@ -186,7 +182,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
     };
-    majority_writer.write(key, 2).await;
+    majority_writer.put_object(key, 2).await;
     assert_eq!(majority_writer.read_etag_byte(key).await, Some(2));
     let query = IndexQuery::IsEmpty {
         bucket: writer.bucket.id,
@@ -232,7 +228,7 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataConfig {
+    let config = MetadataClientOptions {
         timeout: TIMEOUT,
         ..cluster.client_config()
     };
@@ -241,7 +237,8 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
     let mut keys = (0..)
         .map(|number: u32| number.to_string())
         .filter(|key| writer.group_of(key) == group);
-    let mut write_next_key = async |etag_byte| writer.write(&keys.next().unwrap(), etag_byte).await;
+    let mut write_next_key =
+        async |etag_byte| writer.put_object(&keys.next().unwrap(), etag_byte).await;
     write_next_key(1).await;
     let old_leader_id = wait_for_leader(&writer.metadata, group).await;
 
@@ -270,13 +267,13 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
         });
         let (old_leader_statuses, other_statuses): (Vec<_>, Vec<_>) =
             group_statuses.partition(|(id, _)| *id == old_leader_id);
-        let old_leader_last_index = old_leader_statuses
+        let old_leader_last_log_index = old_leader_statuses
             .first()
             .map_or(u64::MAX, |(_, group_status)| group_status.last_log_index);
         if other_statuses.len() == 2
             && other_statuses
                 .iter()
-                .all(|(_, group_status)| group_status.purged_index > old_leader_last_index)
+                .all(|(_, group_status)| group_status.purged_index > old_leader_last_log_index)
         {
             break;
         }
@@ -311,12 +308,12 @@ async fn returning_replica_catches_up_from_log_archive() {
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let key_for = |number: u32| number.to_string();
     for number in 0..30 {
-        writer.write(&key_for(number), 1).await;
+        writer.put_object(&key_for(number), 1).await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop_replica(3).await;
     for number in 0..90 {
-        writer.write(&key_for(number), 2).await;
+        writer.put_object(&key_for(number), 2).await;
     }
     // Purge the Raft logs beyond replica 3's position. Purged entries remain in the log archive, so
     // replica 3 should catch up from there without a snapshot.
@@ -366,7 +363,7 @@ async fn returning_replica_catches_up_from_log_archive() {
     cluster.stop_replica(1).await;
     for number in 0..90 {
         assert_eq!(writer.read_etag_byte(&key_for(number)).await, Some(2));
-        writer.write(&key_for(number), 3).await;
+        writer.put_object(&key_for(number), 3).await;
     }
 }
 
@@ -375,9 +372,9 @@ async fn data_survives_full_restart() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..100u8 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
-    let config = writer.metadata.refresh_config().await.unwrap();
+    let config_before_restart = writer.metadata.refresh_config().await.unwrap();
     cluster.servers[&1].request_checkpoints().await;
     cluster.stop_all().await;
     cluster.start_all(false).await;
@@ -386,7 +383,7 @@ async fn data_survives_full_restart() {
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
     };
-    assert_eq!(restarted_writer.metadata.config(), config);
+    assert_eq!(restarted_writer.metadata.config(), config_before_restart);
     for number in 0..100u8 {
         assert_eq!(
             restarted_writer
@@ -396,7 +393,7 @@ async fn data_survives_full_restart() {
         );
     }
     // The client and lease from before the restart still work.
-    writer.write("key-0", 200).await;
+    writer.put_object("key-0", 200).await;
     assert_eq!(restarted_writer.read_etag_byte("key-0").await, Some(200));
 }
 
@@ -404,13 +401,13 @@ async fn data_survives_full_restart() {
 async fn removing_log_directory_stops_only_that_replica() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    writer.write("key", 1).await;
+    writer.put_object("key", 1).await;
     while std::fs::remove_dir_all(cluster.replica_dir(3).join("log")).is_err() {}
-    writer.write("key", 2).await;
+    writer.put_object("key", 2).await;
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
         .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
-    writer.write("key", 3).await;
+    writer.put_object("key", 3).await;
     assert_eq!(writer.read_etag_byte("key").await, Some(3));
 }

@@ -18,7 +18,7 @@ use tenfour_metadata_client::api::index::IndexResponse;
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, ObjectView, Precondition, User,
 };
-use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataStatus};
+use tenfour_metadata_client::{Lease, Metadata, MetadataClientOptions, MetadataStatus};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
     Body, BucketName, ClusterId, CommandId, ETag, Headers, Manifest, MetaGroupId, ObjectKey,
@@ -138,7 +138,7 @@ impl Cluster {
             .into()
     }
 
-    pub fn config(&self, replica_id: u64) -> MetadataServerConfig {
+    pub fn server_config(&self, replica_id: u64) -> MetadataServerConfig {
         let peers = (self.addresses.iter()).map(|(&peer_id, &address)| {
             (
                 peer_id,
@@ -174,14 +174,19 @@ impl Cluster {
 
     pub async fn start_all(&mut self, should_bootstrap: bool) {
         let replica_ids: Vec<u64> = self.addresses.keys().copied().collect();
-        self.start_together(&replica_ids, should_bootstrap).await;
+        self.start_replicas_concurrently(&replica_ids, should_bootstrap)
+            .await;
     }
 
-    pub async fn start_together(&mut self, replica_ids: &[u64], should_bootstrap: bool) {
+    pub async fn start_replicas_concurrently(
+        &mut self,
+        replica_ids: &[u64],
+        should_bootstrap: bool,
+    ) {
         let start_futures = futures::future::join_all(replica_ids.iter().map(|&id| {
             let config = MetadataServerConfig {
                 may_bootstrap: should_bootstrap && id == 1,
-                ..self.config(id)
+                ..self.server_config(id)
             };
             async move { (id, MetadataServer::start(config).await.unwrap()) }
         }));
@@ -193,7 +198,7 @@ impl Cluster {
     pub async fn start_replica(&mut self, replica_id: u64) -> Result<(), StartError> {
         let config = MetadataServerConfig {
             may_bootstrap: replica_id == 1,
-            ..self.config(replica_id)
+            ..self.server_config(replica_id)
         };
         let server = MetadataServer::start(config).await?;
         self.servers.insert(replica_id, server);
@@ -272,16 +277,16 @@ impl Cluster {
             .map(|(_, proxy)| &*proxy.upstream_shaper)
     }
 
-    /// Starts a proxy in front of the replica at `address`, and returns the proxy's address. Use it
+    /// Starts a proxy in front of the replica at `replica_address`, and returns the proxy's address. Use it
     /// for a replica that joins later, so that `snapshot_gate` can delay the snapshots sent to it.
-    pub async fn start_proxy_for(&self, address: SocketAddr) -> SocketAddr {
-        Proxy::start(address, Arc::clone(&self.snapshot_gate))
+    pub async fn start_proxy_for(&self, replica_address: SocketAddr) -> SocketAddr {
+        Proxy::start(replica_address, Arc::clone(&self.snapshot_gate))
             .await
             .address
     }
 
-    pub fn client_config(&self) -> MetadataConfig {
-        MetadataConfig::new(
+    pub fn client_config(&self) -> MetadataClientOptions {
+        MetadataClientOptions::new(
             CLUSTER_ID,
             cluster_key(),
             self.addresses.values().copied().collect(),
@@ -411,12 +416,12 @@ impl ObjectWriter {
         };
         Envelope {
             id: command_id,
-            config: self.metadata.config().version,
+            config_version: self.metadata.config().version,
             command,
         }
     }
 
-    pub async fn write(&self, key: &str, etag_byte: u8) {
+    pub async fn put_object(&self, key: &str, etag_byte: u8) {
         let command_ticket = self.lease.allocate_command();
         let envelope = self.put_command(command_ticket.id(), key, etag_byte, Precondition::None);
         self.metadata
@@ -427,12 +432,12 @@ impl ObjectWriter {
         command_ticket.mark_decided();
     }
 
-    pub async fn read(&self, key: &str) -> Option<ObjectView> {
+    pub async fn read_object(&self, key: &str) -> Option<ObjectView> {
         read(&self.metadata, &self.bucket, key).await
     }
 
     pub async fn read_etag_byte(&self, key: &str) -> Option<u8> {
-        self.read(key)
+        self.read_object(key)
             .await
             .map(|object| object.manifest.etag.md5[0])
     }
@@ -471,7 +476,7 @@ impl Default for SnapshotGate {
 
 impl SnapshotGate {
     /// If `bytes` contains the start of a snapshot, waits until that snapshot is allowed.
-    async fn wait_for_turn(&self, bytes: &[u8]) {
+    async fn wait_if_snapshot_blocked(&self, bytes: &[u8]) {
         if bytes.windows(8).any(|window| window == b"10-4snap") {
             let mut transfer_number = 0;
             self.started_count.send_modify(|started_count| {
@@ -527,7 +532,7 @@ impl Proxy {
         let shared_partition_flag = Arc::new(watch::Sender::new(false));
         let shared_reset_signal = Arc::new(Notify::new());
         let upstream_shaper = Arc::<TrafficShaper>::default();
-        let (partition_flag, reset_signal, outbound_shaper) = (
+        let (partition_flag, reset_signal, to_upstream_shaper) = (
             Arc::clone(&shared_partition_flag),
             Arc::clone(&shared_reset_signal),
             Arc::clone(&upstream_shaper),
@@ -539,8 +544,8 @@ impl Proxy {
                     Arc::clone(&reset_signal),
                     Arc::clone(&snapshot_gate),
                 );
-                let (outbound_shaper, inbound_shaper) =
-                    (Arc::clone(&outbound_shaper), TrafficShaper::default());
+                let (to_upstream_shaper, to_client_shaper) =
+                    (Arc::clone(&to_upstream_shaper), TrafficShaper::default());
                 tokio::spawn(async move {
                     let Ok(upstream) = TcpStream::connect(upstream_address).await else {
                         return;
@@ -548,8 +553,8 @@ impl Proxy {
                     let ((client_reader, client_writer), (upstream_reader, upstream_writer)) =
                         (client.into_split(), upstream.into_split());
                     tokio::select! {
-                        () = forward_bytes(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &outbound_shaper) => {}
-                        () = forward_bytes(upstream_reader, client_writer, partition_flag, &snapshot_gate, &inbound_shaper) => {}
+                        () = forward_bytes(client_reader, upstream_writer, partition_flag.clone(), &snapshot_gate, &to_upstream_shaper) => {}
+                        () = forward_bytes(upstream_reader, client_writer, partition_flag, &snapshot_gate, &to_client_shaper) => {}
                         () = reset_signal.notified() => {}
                     }
                 });
@@ -573,7 +578,9 @@ async fn forward_bytes(
 ) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
-        snapshot_gate.wait_for_turn(&buffer[..read_len]).await;
+        snapshot_gate
+            .wait_if_snapshot_blocked(&buffer[..read_len])
+            .await;
         // Forward in small packets, so that connections that share a rate limit take turns fairly.
         for packet in buffer[..read_len].chunks(8 << 10) {
             shaper.count_and_throttle(packet.len()).await;

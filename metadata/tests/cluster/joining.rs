@@ -23,7 +23,7 @@ async fn valid_token_receives_join_handler_payload() {
     let config = MetadataServerConfig {
         may_bootstrap: true,
         join_handler: Some(handler),
-        ..cluster.config(1)
+        ..cluster.server_config(1)
     };
     cluster
         .servers

@@ -39,7 +39,7 @@ async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<ObjectWrit
 fn move_command(group: MetaGroupId, from_replica_id: u64, to_replica_id: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup {
         group,
-        from: from_replica_id,
+        source_replica: from_replica_id,
         destination_replica: to_replica_id,
     }
 }
@@ -75,18 +75,18 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replica_i
         let hosting_replica_ids: BTreeSet<u64> = hosting_replicas
             .map(|(_, replica)| replica.replica_id)
             .collect();
-        let voters = status
+        let voter_ids = status
             .group_status(group)
             .map(|group_status| group_status.voters.clone())
             .unwrap_or_default();
         if hosting_replica_ids == expected_replica_ids
-            && BTreeSet::from_iter(voters.iter().copied()) == expected_replica_ids
+            && BTreeSet::from_iter(voter_ids.iter().copied()) == expected_replica_ids
         {
             return;
         }
         assert!(
             start_time.elapsed() < TIMEOUT,
-            "metadata group {group} is still hosted on {hosting_replica_ids:?}, with voters {voters:?}"
+            "metadata group {group} is still hosted on {hosting_replica_ids:?}, with voters {voter_ids:?}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -186,7 +186,7 @@ async fn move_resumes_after_replica_restarts() {
         locations
             .groups
             .values()
-            .filter(|location| location.replicas.contains(&replica_id))
+            .filter(|location| location.voter_ids.contains(&replica_id))
             .count()
     };
     while count_hosted_groups(4).await != 3 {
@@ -212,7 +212,7 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
     let start_time = Instant::now();
     while fetch_split_status(&metadata)
         .await
-        .current
+        .current_split
         .unwrap()
         .replicas_with_copy
         != [1, 2].into()
@@ -253,7 +253,7 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
@@ -269,7 +269,7 @@ async fn move_to_dead_replica_can_be_cancelled() {
         .await
         .unwrap()
         .unwrap();
-    writer.write("meanwhile", 1).await;
+    writer.put_object("meanwhile", 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(
         metadata
@@ -292,13 +292,13 @@ async fn move_to_dead_replica_can_be_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
+async fn group_survives_leader_loss_while_move_awaits_snapshot() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let (metadata, group) = (writer.metadata.clone(), writer.group_of("key"));
     for number in 0..60 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &metadata).await;
     let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
@@ -344,7 +344,7 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
         [1, 2, 3]
     );
     cluster.stop_replica(leader_id).await;
-    writer.write("key", 1).await;
+    writer.put_object("key", 1).await;
 
     cluster.snapshot_gate.allowed_count.send_replace(u64::MAX);
     cluster.start_replica(leader_id).await.unwrap();

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::{ClusterCommand, User};
-use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataStatus};
+use tenfour_metadata_client::{GroupStatus, Metadata, MetadataClientOptions, MetadataStatus};
 use tenfour_types::MetaGroupId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,7 +18,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
     let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop_replica(3).await;
     for number in 0..60u8 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.start_replica(3).await.unwrap();
@@ -31,7 +31,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
             Some(number)
         );
     }
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
 }
 
@@ -43,7 +43,7 @@ async fn replica_catches_up_although_logs_are_purged_during_its_snapshot_transfe
     cluster.stop_replica(3).await;
     let write_keys = async || {
         for number in 0..60u8 {
-            writer.write(&format!("key-{number}"), number).await;
+            writer.put_object(&format!("key-{number}"), number).await;
         }
     };
     write_keys().await;
@@ -76,7 +76,7 @@ async fn lost_replica_is_replaced() {
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..40u8 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.stop_replica(3).await;
@@ -99,9 +99,9 @@ async fn lost_replica_is_replaced() {
     }
     // Stop another original replica. The new replica must be a voter and have all data.
     cluster.stop_replica(1).await;
-    let peers = vec![cluster.addresses[&2].into(), listen_address.into()];
-    let config = MetadataConfig {
-        replica_addresses: peers,
+    let replica_addresses = vec![cluster.addresses[&2].into(), listen_address.into()];
+    let config = MetadataClientOptions {
+        replica_addresses,
         ..cluster.client_config()
     };
     let metadata = Metadata::connect(config).await.unwrap();
@@ -116,13 +116,13 @@ async fn lost_replica_is_replaced() {
             Some(number)
         );
     }
-    new_writer.write("after", 1).await;
+    new_writer.put_object("after", 1).await;
     assert_eq!(new_writer.read_etag_byte("after").await, Some(1));
     fourth_replica.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
+async fn every_replica_can_lose_its_store_and_rejoin_in_turn() {
     let (mut cluster, writer) = start_cluster_with_replace_lost().await;
 
     // Remove replica 3's directory while the replica runs. Retry, because the replica may be
@@ -135,7 +135,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
     // Simulate bit rot in replica 2's Raft log.
-    writer.write("the newest", 7).await;
+    writer.put_object("the newest", 7).await;
     let db_path = cluster.replica_dir(2).join("log/db");
     let find_entry_offset = || {
         std::fs::read(&db_path)
@@ -174,7 +174,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
             Some(number)
         );
     }
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
 
     // The replica keeps the id 5 even without `replace_lost`. But it must fail to start if its
@@ -184,7 +184,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop_replica(2).await;
-    let mut config = cluster.config(2);
+    let mut config = cluster.server_config(2);
     config.peers.insert(5, free_address().into());
     let error = MetadataServer::start(config).await.err().unwrap();
     assert!(
@@ -193,7 +193,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     );
     // A replica configured with an unrelated id (9) must not start from this directory either. The
     // directory could be a copy, and two replicas would then vote under id 5.
-    let mut config = cluster.config(2);
+    let mut config = cluster.server_config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
     let error = MetadataServer::start(config).await.err().unwrap();
@@ -219,12 +219,12 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
     cluster.replace_lost = true;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    writer.write("key", 1).await;
+    writer.put_object("key", 1).await;
     for id in [4, 5] {
         cluster.stop_replica(id).await;
         std::fs::remove_dir_all(cluster.replica_dir(id)).unwrap();
     }
-    cluster.start_together(&[4, 5], false).await;
+    cluster.start_replicas_concurrently(&[4, 5], false).await;
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 3, 6, 7]).await;
     assert_eq!(writer.read_etag_byte("key").await, Some(1));
 }
@@ -234,8 +234,8 @@ async fn client_survives_migration_of_all_replicas() {
     let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    writer.write("before", 1).await;
-    let (mut peer_addresses, mut new_replicas) = (cluster.config(1).peers, Vec::new());
+    writer.put_object("before", 1).await;
+    let (mut peer_addresses, mut new_replicas) = (cluster.server_config(1).peers, Vec::new());
     for old_id in 1..=3u64 {
         let (new_id, listen_address) = (old_id + 3, free_address());
         peer_addresses.insert(new_id, listen_address.into());
@@ -245,7 +245,7 @@ async fn client_survives_migration_of_all_replicas() {
             listen_address,
             dir,
             peers: peer_addresses.clone(),
-            ..cluster.config(old_id)
+            ..cluster.server_config(old_id)
         };
         new_replicas.push(MetadataServer::start(config).await.unwrap());
         assert_eq!(
@@ -263,13 +263,13 @@ async fn client_survives_migration_of_all_replicas() {
             .change_voters(Some(new_id), Some(old_id))
             .await
             .unwrap();
-        writer.write(&format!("moved-{old_id}"), 1).await;
+        writer.put_object(&format!("moved-{old_id}"), 1).await;
         // Wait until the client knows of the membership change. To detect that, add a user after
         // the change, and wait for the user to appear in the client's configuration.
         let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
-            ..cluster.config(1).root_user.unwrap()
+            ..cluster.server_config(1).root_user.unwrap()
         };
         let put_user_command = ClusterCommand::PutUser {
             user: User {
@@ -292,12 +292,12 @@ async fn client_survives_migration_of_all_replicas() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.stop_replica(old_id).await;
-        writer.write(&format!("stopped-{old_id}"), 1).await;
+        writer.put_object(&format!("stopped-{old_id}"), 1).await;
     }
     // All replicas that the client was configured with are now gone, so it relies on those that it
     // discovered. It must survive losing one of those too.
     new_replicas.remove(0).shutdown().await;
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
         assert_eq!(writer.read_etag_byte(key).await, Some(1), "{key}");
     }
@@ -335,7 +335,7 @@ async fn rejoining_replica_uses_discovered_peers_if_configured_ones_are_gone() {
     let config = MetadataServerConfig {
         replace_lost: true,
         discovered_peers,
-        ..cluster.config(3)
+        ..cluster.server_config(3)
     };
     cluster
         .servers
@@ -362,7 +362,7 @@ async fn lost_learner_does_not_block_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejoin_succeeds_if_replicas_old_id_is_removed_meanwhile() {
+async fn rejoin_survives_concurrent_removal_of_old_replica_id() {
     let (mut cluster, writer) = start_cluster_with_replace_lost().await;
     cluster.stop_replica(3).await;
     std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
@@ -431,7 +431,7 @@ async fn start_cluster_with_replace_lost() -> (Cluster, ObjectWriter) {
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..40u8 {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     (cluster, writer)
@@ -439,20 +439,20 @@ async fn start_cluster_with_replace_lost() -> (Cluster, ObjectWriter) {
 
 /// Starts a replica with an empty directory, without adding it to the cluster. Returns the server
 /// and its address.
-pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, SocketAddr) {
+pub async fn start_new_replica(cluster: &Cluster, replica_id: u64) -> (MetadataServer, SocketAddr) {
     let listen_address = free_address();
     let mut config = MetadataServerConfig {
-        id,
+        id: replica_id,
         listen_address,
-        dir: cluster.replica_dir(id),
-        ..cluster.config(1)
+        dir: cluster.replica_dir(replica_id),
+        ..cluster.server_config(1)
     };
     config.peers = cluster
         .addresses
         .iter()
         .map(|(id, address)| (*id, (*address).into()))
         .collect();
-    config.peers.insert(id, listen_address.into());
+    config.peers.insert(replica_id, listen_address.into());
     (MetadataServer::start(config).await.unwrap(), listen_address)
 }
 
@@ -461,7 +461,7 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
 /// Otherwise every client retry would append a membership entry, and each such entry restarts
 /// replication. A snapshot transfer that takes longer than the client's timeout would then never
 /// finish.
-async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
+async fn assert_repeated_add_is_noop(metadata: &Metadata, replica_id: u64, address: SocketAddr) {
     let fetch_log_positions = async || {
         let status = fetch_status(metadata).await;
         let group_statuses = metadata
@@ -475,7 +475,7 @@ async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: Sock
     // Retry, since background writes may also advance the log.
     for _ in 0..100 {
         let initial_positions = fetch_log_positions().await;
-        metadata.add_replica(id, address).await.unwrap();
+        metadata.add_replica(replica_id, address).await.unwrap();
         if fetch_log_positions().await == initial_positions {
             return;
         }
@@ -594,7 +594,7 @@ fn has_caught_up(status: &MetadataStatus, replica_id: u64) -> bool {
     let is_caught_up = |group_status: &GroupStatus| {
         let leader_status = status
             .group_status(group_status.group)
-            .filter(|group_status| is_reachable(group_status.leader_id));
+            .filter(|candidate| is_reachable(candidate.leader_id));
         leader_status
             .is_some_and(|leader_status| leader_status.applied_index <= group_status.applied_index)
     };

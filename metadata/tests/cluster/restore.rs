@@ -48,13 +48,13 @@ async fn read_exports_into_backup(
         while let Some(chunk) = export.next_chunk().await.unwrap() {
             snapshot.extend(chunk);
         }
-        let snapshot_bytes = snapshot.len() as u64;
+        let snapshot_len = snapshot.len() as u64;
         catalogue_entries.push(GroupSnapshot {
             group: export.group,
             applied_index: export.applied_index,
             first_chunk_number: 1,
             chunk_count: 1,
-            bytes: snapshot_bytes,
+            bytes: snapshot_len,
         });
         snapshots.push(snapshot);
     }
@@ -130,17 +130,17 @@ async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -
 
 /// Returns the first byte of a version's ETag, and the version's attributes.
 async fn read_version(writer: &ObjectWriter, key: &str, version_id: VersionId) -> (u8, Attributes) {
-    let (bucket_id, object_key, version_id) = (
+    let (bucket, object_key, version_ref) = (
         writer.bucket.id,
         ObjectKey::new(key).unwrap(),
         VersionRef::Id(version_id),
     );
     let query = IndexQuery::Version {
-        bucket: bucket_id,
+        bucket,
         key: object_key,
-        version: Some(version_id),
+        version: Some(version_ref),
         range: None,
-        part: None,
+        part_position: None,
     };
     match writer
         .metadata
@@ -180,7 +180,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         put_retained_version(&object_lock_writer, "kept", 2).await,
     ];
     for key_number in 0..40u8 {
-        writer.write(&format!("key-{key_number}"), key_number).await;
+        writer
+            .put_object(&format!("key-{key_number}"), key_number)
+            .await;
     }
     // Keep creating buckets while the backup runs. The backup must then cope with configuration
     // changes that group 0 has not yet forwarded to the other groups.
@@ -206,8 +208,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let (catalogue, snapshots) = take_full_backup(&writer.metadata).await;
     stop_tx.send_replace(true);
     bucket_creator.await.unwrap();
-    writer.write("key-1", 99).await;
-    writer.write("late", 1).await;
+    writer.put_object("key-1", 99).await;
+    writer.put_object("late", 1).await;
     let post_backup_lease_id = writer.metadata.acquire_lease("late").await.unwrap().id();
     cluster.stop_all().await;
 
@@ -228,19 +230,19 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         highest_backup_number: 6,
         disks: Vec::new(),
     };
-    let run_restore = move |truncate_snapshot: bool| {
+    let run_restore = move |should_truncate_snapshot: bool| {
         let (replica_locations, catalogue) = (replica_locations.clone(), catalogue.clone());
         let (snapshots, used_ids) = (snapshots.clone(), used_ids.clone());
         tokio::task::spawn_blocking(move || {
             assert!(
-                truncate_snapshot
+                should_truncate_snapshot
                     || find_interrupted_restore(&replica_locations)
                         .unwrap()
                         .is_none()
             );
             let mut open_snapshot = |_: u64, group_snapshot: &GroupSnapshot| {
                 let mut snapshot = snapshots[usize::from(group_snapshot.group.0)].clone();
-                if truncate_snapshot && group_snapshot.group.0 == 2 {
+                if should_truncate_snapshot && group_snapshot.group.0 == 2 {
                     snapshot.truncate(snapshot.len() / 2);
                 }
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
@@ -250,9 +252,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                     chain: &BackupChain::from(Backup::from(catalogue)),
                     open_snapshot: &mut open_snapshot,
                 },
-                other_replicas: &BTreeMap::new(),
+                other_replica_addresses: &BTreeMap::new(),
                 used_ids: &used_ids,
-                shards: Some(&mut std::iter::empty()),
+                shards_on_disks: Some(&mut std::iter::empty()),
                 on_mismatch: &mut |_| panic!("unexpected stripe mismatch: the test has no stripes"),
             };
             let (staged_restore, shard_comparison) =
@@ -359,7 +361,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     }
     let writer = ObjectWriter::new(metadata.clone()).await;
     assert!(writer.lease.id() > post_backup_lease_id && post_backup_lease_id > LeaseId(0));
-    writer.write("after", 3).await;
+    writer.put_object("after", 3).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(3));
     assert_eq!(
         metadata
@@ -373,7 +375,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     );
     // The restored replicas form a working Raft cluster, which tolerates the loss of one of them.
     cluster.stop_replica(2).await;
-    writer.write("after", 4).await;
+    writer.put_object("after", 4).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(4));
     cluster.stop_all().await;
 }
@@ -383,7 +385,9 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for key_number in 0..40u8 {
-        writer.write(&format!("key-{key_number}"), key_number).await;
+        writer
+            .put_object(&format!("key-{key_number}"), key_number)
+            .await;
     }
     let (full_catalogue, snapshots) =
         read_exports_into_backup(writer.metadata.export_all().await.unwrap(), 1).await;
@@ -395,21 +399,21 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
     for backup_number in 2..=4u64 {
         for key_number in 0..10u8 {
             writer
-                .write(
+                .put_object(
                     &format!("key-{key_number}"),
                     backup_number as u8 * 50 + key_number,
                 )
                 .await;
         }
         writer
-            .write(&format!("new-{backup_number}"), backup_number as u8)
+            .put_object(&format!("new-{backup_number}"), backup_number as u8)
             .await;
         // Restart a different replica before each backup, so that at least one restart affects a
         // leader.
-        let restarted_id = backup_number - 1;
-        cluster.stop_replica(restarted_id).await;
-        writer.write("meanwhile", backup_number as u8).await;
-        cluster.start_replica(restarted_id).await.unwrap();
+        let restarted_replica_id = backup_number - 1;
+        cluster.stop_replica(restarted_replica_id).await;
+        writer.put_object("meanwhile", backup_number as u8).await;
+        cluster.start_replica(restarted_replica_id).await.unwrap();
         wait_until_caught_up(&writer.metadata, 3).await;
         let previous_backup = backups.last().unwrap();
         let previous_log_indexes = backup_log_indexes(&previous_backup.catalogue);
@@ -421,10 +425,11 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
             .expect("some replica should have a complete change log");
         let (catalogue, incremental_snapshots) =
             read_exports_into_backup(exports, backup_number).await;
-        let total_bytes =
+        let object_group_bytes =
             |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
         assert!(
-            total_bytes(&incremental_snapshots) < total_bytes(&snapshots_by_backup[&1]),
+            object_group_bytes(&incremental_snapshots)
+                < object_group_bytes(&snapshots_by_backup[&1]),
             "an incremental backup should be smaller than the full one"
         );
         snapshots_by_backup.insert(backup_number, incremental_snapshots);
@@ -480,9 +485,9 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
                     chain: &chain,
                     open_snapshot: &mut open_snapshot,
                 },
-                other_replicas: &BTreeMap::new(),
+                other_replica_addresses: &BTreeMap::new(),
                 used_ids: &UsedIds::default(),
-                shards: None,
+                shards_on_disks: None,
                 on_mismatch: &mut |_| {
                     panic!("unexpected stripe mismatch: the restore was given no shards to compare")
                 },
@@ -548,7 +553,9 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for key_number in 0..40u8 {
-        writer.write(&format!("key-{key_number}"), key_number).await;
+        writer
+            .put_object(&format!("key-{key_number}"), key_number)
+            .await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
     let status = fetch_status(&writer.metadata).await;
@@ -564,7 +571,7 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
             dir: cluster.replica_dir(3),
         },
     )]);
-    let other_replicas = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
+    let lost_replica_addresses = BTreeMap::from([1, 2].map(|id| (id, address_of(id))));
     let (survivor_dir, lost_dir) = (cluster.replica_dir(3), cluster.replica_dir(1));
     let restore_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(
@@ -588,9 +595,9 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
         assert!(survivor.other_member_addresses()?.keys().eq(&[1, 2]));
         let restore_input = RestoreInput {
             source: RestoreSource::Replica(&survivor),
-            other_replicas: &other_replicas,
+            other_replica_addresses: &lost_replica_addresses,
             used_ids: &UsedIds::default(),
-            shards: None,
+            shards_on_disks: None,
             on_mismatch: &mut |_| {
                 panic!("unexpected stripe mismatch: the restore was given no shards to compare")
             },
@@ -615,10 +622,10 @@ async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
         assert_eq!(object.manifest.etag.md5[0], key_number);
     }
     let writer = ObjectWriter::new(metadata.clone()).await;
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     // Replace the two lost replicas.
     cluster.replace_lost = true;
-    cluster.start_together(&[1, 2], false).await;
+    cluster.start_replicas_concurrently(&[1, 2], false).await;
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5]).await;
     cluster.stop_replica(3).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));

@@ -35,7 +35,7 @@ async fn start_cluster_with_rollback() -> (Cluster, ObjectWriter) {
     cluster.stop_replica(3).await;
     drop(cluster.connect().await);
     for number in 0..OBJECT_COUNT {
-        writer.write(&format!("key-{number}"), number).await;
+        writer.put_object(&format!("key-{number}"), number).await;
     }
     wait_until_caught_up(&writer.metadata, 1).await;
     cluster.stop_replica(2).await;
@@ -66,7 +66,7 @@ async fn rolled_back_follower_catches_up_again() {
     let (mut cluster, writer) = start_cluster_with_rollback().await;
     cluster.start_replica(2).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop_replica(1).await;
     cluster.start_replica(3).await.unwrap();
@@ -89,7 +89,7 @@ async fn stale_replicas_do_not_outvote_up_to_date_replica() {
         };
         let config = MetadataServerConfig {
             timing,
-            ..cluster.config(id)
+            ..cluster.server_config(id)
         };
         cluster
             .servers
@@ -104,7 +104,7 @@ async fn replica_stops_if_majority_has_lost_writes_that_it_applied() {
     let (mut cluster, writer) = start_cluster_with_rollback().await;
     cluster.servers[&1].request_checkpoints().await;
     cluster.stop_replica(1).await;
-    cluster.start_together(&[2, 3], false).await;
+    cluster.start_replicas_concurrently(&[2, 3], false).await;
     drop(cluster.connect().await);
     assert_eq!(
         writer.read_etag_byte("key-49").await,

@@ -20,7 +20,7 @@ use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection,
     ListEntry, ListRequest, Precondition,
 };
-use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::{GroupStatus, Metadata, MetadataClientOptions, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
@@ -35,7 +35,7 @@ async fn commit_is_immediately_visible_to_other_client() {
     let other_client = cluster.connect().await;
     for etag_byte in 0..50u8 {
         let key = format!("key-{}", etag_byte % 5);
-        writer.write(&key, etag_byte).await;
+        writer.put_object(&key, etag_byte).await;
         let object = read(&other_client, &writer.bucket, &key).await.unwrap();
         assert_eq!(object.manifest.etag.md5[0], etag_byte);
     }
@@ -46,7 +46,7 @@ async fn commit_is_immediately_visible_to_other_client() {
         after: Some("key-0".to_owned()),
         limit: 3,
     };
-    let (_, page) = other_client.list(request).await.unwrap();
+    let (_, page) = other_client.list_objects(request).await.unwrap();
     assert_eq!(
         page.entries
             .iter()
@@ -61,8 +61,8 @@ async fn commit_is_immediately_visible_to_other_client() {
 async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let pending_command = writer.lease.allocate_command();
-    let put_envelope = writer.put_command(pending_command.id(), "key", 1, Precondition::Absent);
+    let command_ticket = writer.lease.allocate_command();
+    let put_envelope = writer.put_command(command_ticket.id(), "key", 1, Precondition::Absent);
     let group = writer.group_of("key");
     let first_reply = writer
         .metadata
@@ -70,7 +70,7 @@ async fn duplicate_command_applies_once() {
         .await
         .unwrap();
     assert_eq!(first_reply, Ok(IndexSuccess::Done));
-    writer.write("key", 2).await;
+    writer.put_object("key", 2).await;
     assert_eq!(
         writer.metadata.commit(group, put_envelope).await.unwrap(),
         first_reply
@@ -102,7 +102,7 @@ async fn concurrent_commands_share_log_entries() {
         tokio::spawn(async move {
             for write_number in 0..8 {
                 writer
-                    .write(&format!("{task_number}/{write_number}"), task_number)
+                    .put_object(&format!("{task_number}/{write_number}"), task_number)
                     .await;
             }
         })
@@ -127,8 +127,8 @@ async fn concurrent_commands_share_log_entries() {
 async fn stripe_index_backfill_completes_automatically() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    for number in 0..9 {
-        write_object_with_stripe(&writer, number).await;
+    for object_number in 0..9 {
+        write_object_with_stripe(&writer, object_number).await;
     }
     let mut indexed_row_count = 0;
     for group in writer.metadata.index_groups() {
@@ -166,14 +166,15 @@ async fn stripe_index_backfill_completes_automatically() {
     assert_eq!(indexed_row_count, 9);
 }
 
-/// Commits an object that has one stripe. `number` selects the object's key and the stripe's
+/// Commits an object that has one stripe. `object_number` selects the object's key and the stripe's
 /// placement group. No shards are stored.
-async fn write_object_with_stripe(writer: &ObjectWriter, number: u8) {
-    let key = format!("key-{number}");
+async fn write_object_with_stripe(writer: &ObjectWriter, object_number: u8) {
+    let key = format!("key-{object_number}");
     let group = writer.group_of(&key);
     let command_ticket = writer.lease.allocate_command();
     let mut stripe_ticket = writer.lease.allocate_stripe(group);
-    let mut envelope = writer.put_command(command_ticket.id(), &key, number, Precondition::None);
+    let mut envelope =
+        writer.put_command(command_ticket.id(), &key, object_number, Precondition::None);
     let IndexCommand::PutObject {
         manifest, stripes, ..
     } = &mut envelope.command
@@ -188,7 +189,7 @@ async fn write_object_with_stripe(writer: &ObjectWriter, number: u8) {
     }]);
     stripes.push(StripeRow {
         id: stripe_ticket.id(),
-        group: PlacementGroupId(number.into()),
+        group: PlacementGroupId(object_number.into()),
         epoch: Epoch(1),
         data_bytes: 10,
         live_bytes: 0,
@@ -263,7 +264,11 @@ async fn create_bucket_returns_only_after_all_groups_have_the_new_config() {
     let query = tenfour_metadata_client::api::IndexQuery::IsEmpty { bucket: bucket.id };
     for group in metadata.index_groups() {
         assert_eq!(
-            metadata.query(group, query.clone()).await.unwrap().config,
+            metadata
+                .query(group, query.clone())
+                .await
+                .unwrap()
+                .config_version,
             config.version
         );
     }
@@ -279,11 +284,11 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
     let cluster = Cluster::start().await;
     cluster.connect().await;
     let valid_config = cluster.client_config();
-    let wrong_key_config = MetadataConfig {
+    let wrong_key_config = MetadataClientOptions {
         cluster_key: ClusterKey::from_bytes([8; 32]),
         ..valid_config.clone()
     };
-    let wrong_cluster_config = MetadataConfig {
+    let wrong_cluster_config = MetadataClientOptions {
         cluster: ClusterId([9; 16]),
         ..valid_config.clone()
     };
@@ -295,7 +300,7 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
         );
     }
     assert!(
-        Metadata::connect(MetadataConfig {
+        Metadata::connect(MetadataClientOptions {
             cluster_key: cluster_key(),
             ..valid_config
         })
@@ -308,9 +313,9 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
 async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let node_id = NodeId(1);
+    let node = NodeId(1);
     let register_command = ClusterCommand::RegisterNode {
-        node: node_id,
+        node,
         endpoints: vec!["tcp:127.0.0.1:1".to_owned()],
         rack: "r".to_owned(),
         disks: vec![(DiskId(1), 1)],
@@ -329,7 +334,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         ..GcProgress::default()
     };
     let make_heartbeat = || Heartbeat {
-        node: node_id,
+        node,
         epoch: metadata.map().epoch,
         repair: repair_progress,
         gc: gc_progress,
@@ -337,17 +342,17 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
     };
     // The client learns the node's state from the cluster map updates that it receives in the
     // background.
-    let wait_for_state = async |state: NodeState, send_heartbeats: bool| {
+    let wait_for_state = async |expected_state: NodeState, should_send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
-            if send_heartbeats {
+            if should_send_heartbeats {
                 let _ = metadata.send_heartbeat(make_heartbeat()).await;
             }
             if metadata
                 .map()
                 .nodes
-                .get(&node_id)
-                .is_some_and(|node_entry| node_entry.state == state)
+                .get(&node)
+                .is_some_and(|node_entry| node_entry.state == expected_state)
             {
                 return true;
             }
@@ -379,7 +384,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
         // be down again. In that case, skip the check and retry.
         if start_time.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
-                (map.nodes[&node_id].state, ClusterSuccess::Epoch(map.epoch)),
+                (map.nodes[&node].state, ClusterSuccess::Epoch(map.epoch)),
                 (NodeState::Up, register_reply)
             );
             return;
@@ -388,7 +393,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
+async fn cluster_time_follows_majority_clock_once_object_lock_is_used() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     for node_number in 1..=3 {
@@ -408,14 +413,14 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
     // One node's clock is ten years ahead.
     let (correct_clock_ms, fast_clock_ms) = (1_800_000_000_000, 2_100_000_000_000);
     let send_heartbeats = async || {
-        for (node_id, clock_ms) in
+        for (node, clock_ms) in
             (1..)
                 .map(NodeId)
                 .zip([correct_clock_ms, fast_clock_ms, correct_clock_ms])
         {
             let _ = metadata
                 .send_heartbeat(Heartbeat {
-                    node: node_id,
+                    node,
                     clock_ms,
                     ..Heartbeat::default()
                 })
@@ -478,10 +483,10 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let cluster = Cluster::start().await;
-    let (metadata, node_id) = (cluster.connect().await, NodeId(1));
+    let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
     let register_command = ClusterCommand::RegisterNode {
-        node: node_id,
+        node,
         endpoints,
         rack,
         disks,
@@ -494,7 +499,7 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let heartbeat = Heartbeat {
-            node: node_id,
+            node,
             is_opening: true,
             ..Heartbeat::default()
         };
@@ -507,10 +512,10 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
         // because it is silent.
         let heartbeat_age = status
             .node_silence_ms
-            .get(&node_id)
+            .get(&node)
             .map(|silent_ms| Duration::from_millis(*silent_ms));
         let has_recent_heartbeat = heartbeat_age.is_some_and(|age| age < NODE_DOWN_AFTER);
-        if status.map.nodes[&node_id].state == NodeState::Down && has_recent_heartbeat {
+        if status.map.nodes[&node].state == NodeState::Down && has_recent_heartbeat {
             return;
         }
         assert!(Instant::now() < deadline, "{status:?}");
@@ -522,7 +527,7 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
 async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
     let (mut cluster, out_timeout) = (Cluster::new_unstarted(2_000).await, Duration::from_secs(4));
     let start_futures = futures::future::join_all((1..=3).map(async |id| {
-        let mut config = cluster.config(id);
+        let mut config = cluster.server_config(id);
         (config.may_bootstrap, config.node_out_after) = (id == 1, Some(out_timeout));
         (
             id,
@@ -532,10 +537,10 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         )
     }));
     cluster.servers = start_futures.await.into_iter().collect();
-    let (metadata, node_id) = (cluster.connect().await, NodeId(1));
+    let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
     let register_command = ClusterCommand::RegisterNode {
-        node: node_id,
+        node,
         endpoints,
         rack,
         disks,
@@ -547,7 +552,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
         .unwrap();
     let wait_until_out = async || {
         let deadline = Instant::now() + TIMEOUT;
-        while metadata.refresh_map().await.unwrap().nodes[&node_id].state != NodeState::Out {
+        while metadata.refresh_map().await.unwrap().nodes[&node].state != NodeState::Out {
             assert!(
                 Instant::now() < deadline,
                 "timed out waiting for a silent node to be marked out"
@@ -558,7 +563,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
     wait_until_out().await;
     let readmitted_at = Instant::now();
     let readmit_command = ClusterCommand::SetNodeState {
-        node: node_id,
+        node,
         state: NodeState::Up,
     };
     metadata
@@ -579,8 +584,8 @@ async fn command_watermark_does_not_pass_a_command_whose_outcome_is_unknown() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group_of("key");
-    let first_pending_command = writer.lease.allocate_command();
-    let put_envelope = writer.put_command(first_pending_command.id(), "key", 1, Precondition::None);
+    let command_ticket = writer.lease.allocate_command();
+    let put_envelope = writer.put_command(command_ticket.id(), "key", 1, Precondition::None);
     assert_eq!(
         writer
             .metadata
@@ -589,7 +594,7 @@ async fn command_watermark_does_not_pass_a_command_whose_outcome_is_unknown() {
             .unwrap(),
         Ok(IndexSuccess::Done)
     );
-    writer.write("other", 2).await;
+    writer.put_object("other", 2).await;
     writer.lease.publish_watermarks().await.unwrap();
     assert_eq!(
         writer
@@ -599,7 +604,7 @@ async fn command_watermark_does_not_pass_a_command_whose_outcome_is_unknown() {
             .unwrap(),
         Ok(IndexSuccess::Done)
     );
-    first_pending_command.mark_decided();
+    command_ticket.mark_decided();
     writer.lease.publish_watermarks().await.unwrap();
     assert_eq!(
         writer.metadata.commit(group, put_envelope).await.unwrap(),
@@ -641,7 +646,7 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
         .await
         .unwrap();
     futures::stream::iter(0..4_000)
-        .for_each_concurrent(256, |_| writer.write("key", 1))
+        .for_each_concurrent(256, |_| writer.put_object("key", 1))
         .await;
     assert!(matches!(
         query_unfreed_data().await,
@@ -664,11 +669,11 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
 /// Retries an idempotent request until its outcome is known. Retries are needed because committing
 /// a large Raft entry can time out on a busy machine.
 pub async fn retry_until_outcome_known<T>(
-    attempt: impl AsyncFn() -> Result<T, MetadataError>,
+    send_request: impl AsyncFn() -> Result<T, MetadataError>,
 ) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match attempt().await {
+        match send_request().await {
             Ok(outcome) => return outcome,
             Err(error) => assert!(
                 error.is_retryable() && Instant::now() < deadline,
@@ -715,7 +720,7 @@ async fn command_larger_than_a_raft_entry_is_rejected() {
         matches!(commit_result, Err(MetadataError::Rejected(_))),
         "{commit_result:?}"
     );
-    writer.write("large", 2).await;
+    writer.put_object("large", 2).await;
     assert_eq!(writer.read_etag_byte("large").await, Some(2));
     let has_all_entries = |group_status: &GroupStatus| {
         group_status.group == group && group_status.last_log_index >= 7

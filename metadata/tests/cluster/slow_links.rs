@@ -71,7 +71,7 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
     wait_for_tolerated_failures(&writer, 1).await;
     cluster.stop_replica(2).await;
     drop(cluster.connect().await);
-    writer.write("after", 1).await;
+    writer.put_object("after", 1).await;
     cluster.stop_all().await;
 }
 
@@ -81,7 +81,7 @@ async fn partitioned_voter_is_reported_as_lagging() {
     let writer = ObjectWriter::new(cluster.connect().await).await;
     wait_for_tolerated_failures(&writer, 1).await;
     cluster.set_partitioned(3, true);
-    writer.write("key", 1).await;
+    writer.put_object("key", 1).await;
     let deadline = Instant::now() + TIMEOUT;
     loop {
         // Clients still reach replica 3, so it counts as lagging rather than unreachable.

@@ -17,7 +17,7 @@ const WRITER_COUNT: u64 = 4;
 
 pub async fn fetch_split_status(metadata: &Metadata) -> SplitStatus {
     match metadata.cluster_query(ClusterQuery::Splits).await.unwrap() {
-        ClusterResponse::Splits(splits) => splits,
+        ClusterResponse::Splits(split_status) => split_status,
         other => panic!("{other:?}"),
     }
 }
@@ -30,14 +30,14 @@ pub async fn start_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId
         .unwrap()
         .unwrap()
     {
-        ClusterSuccess::ChildGroup(child) => child,
+        ClusterSuccess::ChildGroup(child_group) => child_group,
         other => panic!("{other:?}"),
     }
 }
 
 pub async fn wait_until_split_finishes(cluster: &mut Cluster, metadata: &Metadata) {
     let start_time = Instant::now();
-    while let Some(split) = fetch_split_status(metadata).await.current {
+    while let Some(split) = fetch_split_status(metadata).await.current_split {
         assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         cluster.restart_failed_replicas().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -54,7 +54,7 @@ pub async fn list_keys(writer: &ObjectWriter) -> Vec<String> {
             after: cursor.clone(),
             limit: 100,
         };
-        let (_, page) = writer.metadata.list(request).await.unwrap();
+        let (_, page) = writer.metadata.list_objects(request).await.unwrap();
         keys.extend(
             page.entries
                 .iter()
@@ -183,13 +183,13 @@ async fn split_under_load_loses_and_duplicates_nothing() {
             }
         })
     };
-    let mut groups = writer.metadata.index_groups();
+    let mut expected_groups = writer.metadata.index_groups();
     for parent_group_id in [1, 2, 1] {
         let child_group = start_split(&writer.metadata, MetaGroupId(parent_group_id)).await;
         wait_until_split_finishes(&mut cluster, &writer.metadata).await;
-        groups.push(child_group);
+        expected_groups.push(child_group);
         writer.metadata.refresh_config().await.unwrap();
-        assert_eq!(writer.metadata.index_groups(), groups);
+        assert_eq!(writer.metadata.index_groups(), expected_groups);
     }
     let written_keys = write_load.stop().await;
     list_task.await.unwrap();
@@ -209,9 +209,9 @@ async fn split_under_load_loses_and_duplicates_nothing() {
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
     };
-    assert_eq!(writer.metadata.index_groups(), groups);
+    assert_eq!(writer.metadata.index_groups(), expected_groups);
     assert_eq!(list_keys(&writer).await, written_keys);
-    for group in &groups {
+    for group in &expected_groups {
         assert_replicas_match(&writer.metadata, *group).await;
     }
     cluster.stop_all().await;
@@ -224,7 +224,7 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let start_time = Instant::now();
     loop {
         let digests = metadata.table_digests(group).await;
-        let distinct_states: BTreeSet<_> = digests
+        let distinct_digests: BTreeSet<_> = digests
             .iter()
             .map(|(_, applied_index, digest)| (*applied_index, *digest))
             .collect();
@@ -235,7 +235,7 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
             .len()
             == 1;
         if digests.len() >= 3 && have_same_applied_index {
-            return assert_eq!(distinct_states.len(), 1, "{group}: the replicas differ");
+            return assert_eq!(distinct_digests.len(), 1, "{group}: the replicas differ");
         }
         assert!(start_time.elapsed() < TIMEOUT, "{group}: {digests:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -249,7 +249,7 @@ async fn split_resumes_after_replica_restarts() {
     let write_load = WriteLoad::start(&writer);
     start_split(&writer.metadata, MetaGroupId(1)).await;
     let (mut poll_count, start_time) = (0, Instant::now());
-    while let Some(split) = fetch_split_status(&writer.metadata).await.current {
+    while let Some(split) = fetch_split_status(&writer.metadata).await.current_split {
         assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         // Restart each replica in turn, at an arbitrary point in the split.
         poll_count += 1;
@@ -266,11 +266,11 @@ async fn split_resumes_after_replica_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
+async fn split_is_exclusive_cancellable_and_waits_for_stopped_replica() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..50 {
-        writer.write(&format!("key-{number:02}"), number).await;
+        writer.put_object(&format!("key-{number:02}"), number).await;
     }
     cluster.stop_replica(3).await;
     let metadata = &writer.metadata;
@@ -285,7 +285,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     let start_time = Instant::now();
     while fetch_split_status(metadata)
         .await
-        .current
+        .current_split
         .unwrap()
         .replicas_with_copy
         != [1, 2].into()
@@ -297,7 +297,11 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     // copied the parent group's tables.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
-        fetch_split_status(metadata).await.current.unwrap().phase,
+        fetch_split_status(metadata)
+            .await
+            .current_split
+            .unwrap()
+            .phase,
         SplitPhase::Copying
     );
     metadata
@@ -305,7 +309,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(fetch_split_status(metadata).await.current, None);
+    assert_eq!(fetch_split_status(metadata).await.current_split, None);
     let reply = metadata
         .cluster_command(ClusterCommand::CancelSplit)
         .await

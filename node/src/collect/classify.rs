@@ -159,7 +159,7 @@ mod by_clock {
     use std::collections::BTreeMap;
     use std::time::{Duration, SystemTime};
 
-    const TIMEOUT: Duration = Duration::from_millis(500);
+    const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
     static FIRST_SEEN_AT: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
 
     /// Wrongly assumes that a stripe first seen long ago will never be committed.
@@ -172,7 +172,7 @@ mod by_clock {
                     .lock()
                     .entry(stripe_id)
                     .or_insert_with(SystemTime::now),
-            ) > TIMEOUT
+            ) > COMMIT_TIMEOUT
     }
 }
 

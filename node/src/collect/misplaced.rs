@@ -24,15 +24,13 @@ pub(super) struct DiskSlots(BTreeSet<(PlacementGroupId, ShardIndex)>);
 
 impl DiskSlots {
     pub(super) fn new(map: &ClusterMap, disk_id: DiskId) -> Self {
-        let slots =
-            (0..)
-                .map(PlacementGroupId)
-                .zip(&map.groups)
-                .flat_map(|(group_id, placement_group)| {
-                    ShardIndex::all()
-                        .zip(&placement_group.slots)
-                        .map(move |(index, slot)| ((group_id, index), slot.disk))
-                });
+        let slots = (0..).map(PlacementGroupId).zip(&map.groups).flat_map(
+            |(placement_group_id, placement_group)| {
+                ShardIndex::all()
+                    .zip(&placement_group.slots)
+                    .map(move |(index, slot)| ((placement_group_id, index), slot.disk))
+            },
+        );
         Self(
             slots
                 .filter(|(_, slot_disk_id)| *slot_disk_id == disk_id)
@@ -42,10 +40,10 @@ impl DiskSlots {
     }
 
     fn distinct_placement_groups(&self) -> Vec<PlacementGroupId> {
-        let mut group_ids: Vec<PlacementGroupId> =
+        let mut placement_group_ids: Vec<PlacementGroupId> =
             self.0.iter().map(|(group_id, _)| *group_id).collect();
-        group_ids.dedup();
-        group_ids
+        placement_group_ids.dedup();
+        placement_group_ids
     }
 }
 
@@ -54,7 +52,7 @@ impl GcWorker {
     /// `copies` must be sorted by stripe.
     pub(super) async fn find_copies_needing_lookup(
         &self,
-        slots: &DiskSlots,
+        home_slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, GcError> {
         // The `StripeIds` query is not available at the first cluster feature level. Also skip the
@@ -64,7 +62,7 @@ impl GcWorker {
             return Ok(copies);
         }
         let (placement_group_ids, mut placement_group_by_stripe) = (
-            slots.distinct_placement_groups(),
+            home_slots.distinct_placement_groups(),
             HashMap::<StripeId, PlacementGroupId>::new(),
         );
         for meta_group_copies in copies
@@ -80,20 +78,20 @@ impl GcWorker {
             if !self.metadata.index_groups().contains(&meta_group_id) {
                 continue;
             }
-            let (cursor, limit) = (
+            let (after_stripe_id, limit) = (
                 previous_stripe_id(first_copy.key.stripe),
                 2 * meta_group_copies.len() as u32,
             );
-            for queried_meta_group in self.metadata.group_with_descendants(meta_group_id) {
+            for queried_meta_group_id in self.metadata.group_with_descendants(meta_group_id) {
                 let query = IndexQuery::StripeIds {
-                    groups: placement_group_ids.clone(),
-                    after: cursor,
+                    placement_groups: placement_group_ids.clone(),
+                    after: after_stripe_id,
                     up_to: last_stripe_id,
                     limit,
                 };
                 match self
                     .metadata
-                    .query(queried_meta_group, query)
+                    .query(queried_meta_group_id, query)
                     .await?
                     .response
                 {
@@ -109,7 +107,9 @@ impl GcWorker {
             placement_group_by_stripe
                 .get(&copy.key.stripe)
                 .is_some_and(|placement_group_id| {
-                    slots.0.contains(&(*placement_group_id, copy.key.index))
+                    home_slots
+                        .0
+                        .contains(&(*placement_group_id, copy.key.index))
                 })
         };
         Ok(copies

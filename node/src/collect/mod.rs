@@ -75,7 +75,8 @@ impl GarbageCollector {
     ) -> Self {
         let counters = Arc::<GcCounters>::default();
         let scan_rate_limiter = RateLimiter::new(config.gc.copies_per_second);
-        let (pause_between_rounds, worker_counters) = (config.gc.pause, Arc::clone(&counters));
+        let (pause_between_rounds, worker_counters) =
+            (config.gc.pause_between_rounds, Arc::clone(&counters));
         let worker = Arc::new(GcWorker {
             metadata,
             scan_rate_limiter,
@@ -147,7 +148,7 @@ struct RoundInputs {
 
 impl GcWorker {
     async fn run_rounds_forever(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
-        let (mut last_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
+        let (mut previous_round_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
         loop {
             stalled_sweeps.retain(|_, sweep_task| !sweep_task.is_finished());
             let disks: DisksToSweep = open_disks
@@ -157,13 +158,17 @@ impl GcWorker {
                 .map(|(disk_id, store)| (*disk_id, Arc::clone(store)))
                 .collect();
             match self
-                .run_round_if_inputs_changed(&disks, last_inputs.as_ref(), &mut stalled_sweeps)
+                .run_round_if_inputs_changed(
+                    &disks,
+                    previous_round_inputs.as_ref(),
+                    &mut stalled_sweeps,
+                )
                 .await
             {
-                Ok(round_inputs) => last_inputs = Some(round_inputs),
+                Ok(round_inputs) => previous_round_inputs = Some(round_inputs),
                 Err(error) => {
                     tracing::warn!(%error, "a garbage collection pass over this node's disks failed; will retry");
-                    last_inputs = None;
+                    previous_round_inputs = None;
                 }
             }
             sleep(self.pause_between_rounds.scaled()).await;
@@ -175,18 +180,21 @@ impl GcWorker {
     async fn run_round_if_inputs_changed(
         self: &Arc<Self>,
         disks: &DisksToSweep,
-        last_inputs: Option<&RoundInputs>,
+        previous_round_inputs: Option<&RoundInputs>,
         stalled_sweeps: &mut StalledSweeps,
     ) -> Result<RoundInputs, GcError> {
         let mut round_inputs = self.fetch_round_inputs(disks).await?;
-        if last_inputs == Some(&round_inputs) {
+        if previous_round_inputs == Some(&round_inputs) {
             self.counters.record_skipped_round();
             return Ok(round_inputs);
         }
         let mut round_stats = SweepStats::default();
         let mut last_error = None;
         // Sweep the disks one at a time. A failed or hung disk does not block the others.
-        for (disk_id, store) in disks.iter().filter(|(_, store)| store.is_in_service()) {
+        for (disk_id, store) in disks
+            .iter()
+            .filter(|(_, store)| store.is_fully_functional())
+        {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep_task = BackgroundTask::spawn(
                 Arc::clone(self).sweep_disk(Arc::clone(store), Arc::clone(&stall_signal)),
@@ -250,7 +258,9 @@ impl GcWorker {
             applied_indexes.insert(meta_group_id, response.applied_index);
         }
         // Only disks in service are swept.
-        let disks_in_service = disks.iter().filter(|(_, store)| store.is_in_service());
+        let disks_in_service = disks
+            .iter()
+            .filter(|(_, store)| store.is_fully_functional());
         let shard_counts = disks_in_service
             .map(|(disk_id, store)| (*disk_id, store.status().shards))
             .collect();

@@ -31,10 +31,11 @@ pub(super) struct GcCounters {
 }
 
 impl GcCounters {
-    pub(super) fn record_tombstones(&self, copy_count: usize, bytes: u64) {
+    pub(super) fn record_tombstones(&self, copy_count: usize, tombstoned_bytes: u64) {
         self.tombstoned_copy_count
             .fetch_add(copy_count as u64, Ordering::Relaxed);
-        self.tombstoned_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.tombstoned_bytes
+            .fetch_add(tombstoned_bytes, Ordering::Relaxed);
     }
 
     /// Counts a round that was skipped because nothing had changed.

@@ -34,15 +34,15 @@ pub(super) struct DiskSweep<'a> {
 impl DiskSweep<'_> {
     pub(super) async fn run(&self) -> Result<SweepStats, GcError> {
         let mut sweep_stats = SweepStats::default();
-        let Some(mut incarnation) = self.load_or_adopt_incarnation().await? else {
+        let Some(mut metadata_incarnation) = self.load_or_adopt_incarnation().await? else {
             sweep_stats.suspended_disk_count += 1;
             return Ok(sweep_stats);
         };
-        let initial_incarnation = incarnation.clone();
+        let initial_incarnation = metadata_incarnation.clone();
         let home_slots = DiskSlots::new(&self.worker.metadata.map(), self.store.id());
         let (mut cursor, mut garbage_candidates) = (None, Vec::new());
         loop {
-            let page = self.read_page(cursor).await?;
+            let page = self.read_copy_page(cursor).await?;
             self.worker
                 .scan_rate_limiter
                 .acquire(page.copies.len())
@@ -58,7 +58,7 @@ impl DiskSweep<'_> {
             sweep_stats.undecided_copy_count += classification.undecided_count;
             sweep_stats.unknown_copy_count += classification.unknown_count;
             garbage_candidates.extend(classification.garbage_copies);
-            cursor = page.next;
+            cursor = page.next_cursor;
             // Write tombstones in batches. An on-disk tombstone record has a fixed size, and can
             // list about seventy copies.
             while garbage_candidates.len() >= TOMBSTONE_BATCH_SIZE
@@ -68,7 +68,7 @@ impl DiskSweep<'_> {
                     .split_off(garbage_candidates.len().min(TOMBSTONE_BATCH_SIZE));
                 self.tombstone_garbage(
                     &std::mem::replace(&mut garbage_candidates, remaining_candidates),
-                    &mut incarnation,
+                    &mut metadata_incarnation,
                 )
                 .await?;
             }
@@ -76,8 +76,8 @@ impl DiskSweep<'_> {
                 break;
             }
         }
-        if incarnation != initial_incarnation {
-            self.save_incarnation(incarnation).await?;
+        if metadata_incarnation != initial_incarnation {
+            self.save_incarnation(metadata_incarnation).await?;
         }
         Ok(sweep_stats)
     }
@@ -100,7 +100,7 @@ impl DiskSweep<'_> {
     async fn tombstone_garbage(
         &self,
         garbage_candidates: &[StoredCopy],
-        incarnation: &mut MetadataIncarnation,
+        metadata_incarnation: &mut MetadataIncarnation,
     ) -> Result<(), GcError> {
         let tombstone_guard = self
             .await_reporting_stall(self.store.lock_for_tombstoning())
@@ -111,7 +111,7 @@ impl DiskSweep<'_> {
             .await?;
         // Check for a metadata reset or rollback only now, after the queries. A check before them
         // would miss a reset between the check and the queries.
-        self.verify_and_advance_incarnation(&classification.applied_indexes, incarnation)
+        self.verify_and_advance_incarnation(&classification.applied_indexes, metadata_incarnation)
             .await?;
         let keys: Vec<ShardKey> = classification
             .garbage_copies
@@ -132,7 +132,7 @@ impl DiskSweep<'_> {
         Ok(())
     }
 
-    async fn read_page(&self, cursor: Option<ShardKey>) -> Result<CopyPage, GcError> {
+    async fn read_copy_page(&self, cursor: Option<ShardKey>) -> Result<CopyPage, GcError> {
         Ok(self
             .await_reporting_stall(
                 self.store

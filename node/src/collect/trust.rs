@@ -75,13 +75,13 @@ pub(crate) async fn find_disk_unknown_to_metadata(
         return Ok(None);
     }
     for store in unknown_disks {
-        let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
-        let refers_to_current_state = |stored_mark: u128| {
+        let stored_incarnation_result = store.run_blocking(DiskStore::metadata_incarnation).await;
+        let refers_to_current_state = |stored_mark_id: u128| {
             state_mark.is_some_and(|current_mark| {
-                stored_mark == current_mark.id || stored_mark == !current_mark.id
+                stored_mark_id == current_mark.id || stored_mark_id == !current_mark.id
             })
         };
-        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !refers_to_current_state(incarnation.state_mark))
+        if matches!(stored_incarnation_result, Ok(Ok(Some(stored_incarnation_result))) if !refers_to_current_state(stored_incarnation_result.state_mark))
         {
             return Ok(Some(store.id()));
         }
@@ -137,9 +137,9 @@ impl DiskSweep<'_> {
             // The bitwise complement of the mark means that this state was rolled back.
             // `verify_and_advance_incarnation` stores it when an applied index goes backwards.
             Ok(Some(MetadataIncarnation {
-                state_mark: stored_mark,
+                state_mark: stored_mark_id,
                 ..
-            })) if stored_mark == !state_mark.id => {
+            })) if stored_mark_id == !state_mark.id => {
                 return Ok(self.log_collection_suspended(&state_mark));
             }
             _ if state_mark.adopts_all_shards => {
@@ -183,12 +183,14 @@ impl DiskSweep<'_> {
         if self.worker.get_or_assign_state_mark().await?.id != incarnation.state_mark {
             return Err(GcError::MetadataChanged);
         }
-        let is_rolled_back = applied_indexes.iter().any(|(meta_group, current_index)| {
-            incarnation
-                .applied_indexes
-                .get(meta_group)
-                .is_some_and(|previous_index| current_index < previous_index)
-        });
+        let is_rolled_back = applied_indexes
+            .iter()
+            .any(|(meta_group_id, current_index)| {
+                incarnation
+                    .applied_indexes
+                    .get(meta_group_id)
+                    .is_some_and(|previous_index| current_index < previous_index)
+            });
         if is_rolled_back {
             self.save_incarnation(MetadataIncarnation {
                 state_mark: !incarnation.state_mark,

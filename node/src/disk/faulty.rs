@@ -75,7 +75,7 @@ struct FaultyDiskState {
     inodes_by_name: BTreeMap<String, u64>,
     durable_inodes_by_name: BTreeMap<String, u64>,
     files_by_inode: BTreeMap<u64, FileContents>,
-    next_inode: u64,
+    last_inode: u64,
     is_dir_removed: bool,
     faults: Faults,
     write_count: u64,
@@ -136,12 +136,12 @@ impl FaultyDisk {
             file.visible_bytes.clone_from(&file.durable_bytes);
         }
         let inodes_by_name = state.durable_inodes_by_name.clone();
-        let (next_inode, durable_inodes_by_name) = (state.next_inode, inodes_by_name.clone());
+        let (last_inode, durable_inodes_by_name) = (state.last_inode, inodes_by_name.clone());
         let new_state = FaultyDiskState {
             inodes_by_name,
             durable_inodes_by_name,
             files_by_inode,
-            next_inode,
+            last_inode,
             ..FaultyDiskState::default()
         };
         Self {
@@ -158,7 +158,7 @@ impl FaultyDisk {
             inodes_by_name: state.inodes_by_name.clone(),
             durable_inodes_by_name: state.durable_inodes_by_name.clone(),
             files_by_inode: state.files_by_inode.clone(),
-            next_inode: state.next_inode,
+            last_inode: state.last_inode,
             ..FaultyDiskState::default()
         };
         Self {
@@ -174,12 +174,12 @@ impl FaultyDisk {
         state.inodes_by_name.clear();
     }
 
-    /// Silently corrupts a file by applying `change` to its contents.
-    pub fn corrupt_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    /// Silently corrupts a file by applying `corrupt` to its contents.
+    pub fn corrupt_file(&self, name: &str, corrupt: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.state.lock();
         let inode = state.inodes_by_name.get(name).copied();
         if let Some(file) = inode.and_then(|inode| state.files_by_inode.get_mut(&inode)) {
-            change(&mut file.visible_bytes);
+            corrupt(&mut file.visible_bytes);
             file.durable_bytes.clone_from(&file.visible_bytes);
             file.dirty_block_offsets.clear();
         }
@@ -219,7 +219,7 @@ impl FileContents {
 }
 
 impl FaultyDiskState {
-    fn maybe_panic(&mut self, operation: DiskOp) {
+    fn panic_if_injected(&mut self, operation: DiskOp) {
         if self.faults.panic_on == Some(operation) {
             self.faults.panic_on = None;
             std::panic::panic_any("injected disk panic");
@@ -260,15 +260,15 @@ impl Disk for FaultyDisk {
 
     fn create(&self, name: &str) -> io::Result<FaultyFile> {
         let mut state = self.state.lock();
-        state.maybe_panic(DiskOp::Create);
+        state.panic_if_injected(DiskOp::Create);
         if state.is_dir_removed {
             return Err(ErrorKind::NotFound.into());
         }
         if state.inodes_by_name.contains_key(name) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        state.next_inode += 1;
-        let inode = state.next_inode;
+        state.last_inode += 1;
+        let inode = state.last_inode;
         state.inodes_by_name.insert(name.to_owned(), inode);
         state.files_by_inode.insert(inode, FileContents::default());
         Ok(FaultyFile(inode))
@@ -276,8 +276,8 @@ impl Disk for FaultyDisk {
     fn open(&self, name: &str) -> io::Result<FaultyFile> {
         self.state.lock().find_inode(name).map(FaultyFile)
     }
-    fn truncate(&self, file: &FaultyFile, bytes: u64) -> io::Result<()> {
-        let (mut state, length) = (self.state.lock(), bytes as usize);
+    fn truncate(&self, file: &FaultyFile, length_bytes: u64) -> io::Result<()> {
+        let (mut state, length) = (self.state.lock(), length_bytes as usize);
         let contents = state
             .files_by_inode
             .get_mut(&file.0)
@@ -346,7 +346,7 @@ impl Disk for FaultyDisk {
     fn index_dir(&self) -> PathBuf {
         self.index_dir.clone()
     }
-    fn engine(&self) -> io::Result<FaultyDisk> {
+    fn new_engine(&self) -> io::Result<FaultyDisk> {
         Ok(self.clone())
     }
     fn io_mode(&self) -> IoMode {
@@ -369,7 +369,7 @@ impl IoEngine for FaultyDisk {
         {
             return Err(ErrorKind::InvalidInput.into());
         }
-        state.maybe_panic(DiskOp::Write);
+        state.panic_if_injected(DiskOp::Write);
         state.write_count += 1;
         if state.faults.writes_before_failure == Some(0) {
             return Err(eio_error());
@@ -418,7 +418,7 @@ impl IoEngine for FaultyDisk {
             std::thread::sleep(delay);
         }
         let mut state = self.state.lock();
-        state.maybe_panic(DiskOp::Read);
+        state.panic_if_injected(DiskOp::Read);
         let state = &mut *state;
         state.read_count += reads.len() as u64;
         for read in reads {

@@ -40,8 +40,8 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, name: &str) -> io::Result<Self::File>;
     /// Returns a file's length in bytes.
     fn length(&self, file: &Self::File) -> io::Result<u64>;
-    /// Shortens a file to `bytes`. The new length is durable after [`IoEngine::flush`].
-    fn truncate(&self, file: &Self::File, bytes: u64) -> io::Result<()>;
+    /// Shortens a file to `length_bytes`. The new length is durable after [`IoEngine::flush`].
+    fn truncate(&self, file: &Self::File, length_bytes: u64) -> io::Result<()>;
     /// Takes an exclusive lock on `file`, which keeps other processes from using this disk until
     /// the file is closed.
     fn lock(&self, file: &Self::File) -> io::Result<()>;
@@ -66,7 +66,7 @@ pub trait Disk: Send + Sync + 'static {
             .unwrap_or_default()
     }
     /// Creates an I/O engine for the calling thread.
-    fn engine(&self) -> io::Result<Self::IoEngine>;
+    fn new_engine(&self) -> io::Result<Self::IoEngine>;
     /// Returns the I/O mode, which is logged and shown by `tenfour status`.
     fn io_mode(&self) -> IoMode;
 }

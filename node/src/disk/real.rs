@@ -82,8 +82,8 @@ impl Disk for RealDisk {
     fn length(&self, file: &RealFile) -> io::Result<u64> {
         Ok(file.0.metadata()?.len())
     }
-    fn truncate(&self, file: &RealFile, bytes: u64) -> io::Result<()> {
-        file.0.set_len(bytes)
+    fn truncate(&self, file: &RealFile, length_bytes: u64) -> io::Result<()> {
+        file.0.set_len(length_bytes)
     }
     fn lock(&self, file: &RealFile) -> io::Result<()> {
         file.0.try_lock().map_err(io::Error::from)
@@ -124,7 +124,7 @@ impl Disk for RealDisk {
     fn index_dir(&self) -> PathBuf {
         self.dir.join(SHARD_INDEX_DIR)
     }
-    fn engine(&self) -> io::Result<RealEngine> {
+    fn new_engine(&self) -> io::Result<RealEngine> {
         let ring = if self.io_mode.uses_io_uring {
             ReadRing::new()
         } else {

@@ -30,10 +30,13 @@ pub struct DiscoveredCluster {
 pub async fn discover_cluster(
     cluster: ClusterId,
     cluster_key: &ClusterKey,
-    seeds: Vec<NodeAddress>,
+    seed_addresses: Vec<NodeAddress>,
 ) -> Result<DiscoveredCluster, OpenError> {
-    let (mut discovered_cluster, mut responsive_node_ids, mut pending_addresses) =
-        (DiscoveredCluster::default(), BTreeSet::new(), seeds);
+    let (mut discovered_cluster, mut responsive_node_ids, mut pending_addresses) = (
+        DiscoveredCluster::default(),
+        BTreeSet::new(),
+        seed_addresses,
+    );
     while pending_addresses
         .iter()
         .any(|address| !address.endpoints.is_empty())
@@ -117,8 +120,8 @@ async fn fetch_topology(peer: &Peer) -> Option<Topology> {
     while topology_bytes.len() < TOPOLOGY_BYTES_MAX {
         let offset = topology_bytes.len() as u32;
         let response = peer
-            .request(RESPONSE_TIMEOUT, |request| ToNode::Topology {
-                request_id: request,
+            .request(RESPONSE_TIMEOUT, |request_id| ToNode::Topology {
+                request_id,
                 offset,
             })
             .await;
@@ -149,7 +152,7 @@ mod tests {
     }
 
     async fn start_node(node_id: u32, dir: &Path) -> Node {
-        let disk = DiskConfig {
+        let disk_config = DiskConfig {
             id: DiskId(node_id),
             dir: dir.to_owned(),
             capacity_bytes: 64 << 20,
@@ -159,7 +162,7 @@ mod tests {
             fabric: Fabric::Auto
                 .listen_endpoints(&["tcp:127.0.0.1:0".to_owned()])
                 .unwrap(),
-            disks: vec![disk],
+            disks: vec![disk_config],
             staging_bytes: STAGING_BYTES_MIN,
             segment_bytes: 8 << 20,
             ..NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_id))
@@ -174,8 +177,8 @@ mod tests {
         for (id, dir) in (1..).zip(&dirs) {
             nodes.push(start_node(id, dir.path()).await);
         }
-        let make_topology = |changed_ms, node_count: usize, replica_count: u64| Topology {
-            first_seen_ms: changed_ms,
+        let make_topology = |topology_time_ms, node_count: usize, replica_count: u64| Topology {
+            first_seen_ms: topology_time_ms,
             nodes: (1..)
                 .map(NodeId)
                 .zip(

@@ -78,14 +78,14 @@ impl RecoveryDisks {
         )
         .await;
         let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
-        let mut seen_disks = BTreeSet::new();
+        let mut seen_disk_ids = BTreeSet::new();
         for (address, listing) in addresses.iter().zip(listings) {
             match listing {
                 Ok((readable_disks, disk_error_messages)) => {
                     // Skip disks that were already added: two addresses may lead to the same node.
                     let new_disks = readable_disks
                         .into_iter()
-                        .filter(|disk| seen_disks.insert(disk.node_and_disk_id()));
+                        .filter(|disk| seen_disk_ids.insert(disk.node_and_disk_id()));
                     sources.extend(new_disks.map(|disk| Box::new(disk) as Box<dyn RecoverySource>));
                     failures.extend(
                         disk_error_messages
@@ -181,11 +181,9 @@ async fn list_disks(
             is_unreachable: AtomicBool::new(false),
             runtime: Handle::current(),
         });
-        let status_request = node.with_retries(async |peer| {
+        let status_future = node.with_retries(async |peer| {
             match peer
-                .request(RESPONSE_TIMEOUT, |request| ToNode::Status {
-                    request_id: request,
-                })
+                .request(RESPONSE_TIMEOUT, |request_id| ToNode::Status { request_id })
                 .await?
             {
                 FromNode::Status {
@@ -195,14 +193,14 @@ async fn list_disks(
                 _ => Err(FetchError::WrongShard),
             }
         });
-        let statuses = status_request.await?.into_iter();
-        let disk_probes = statuses.map(|DiskStatus { disk: disk_id, .. }| {
+        let statuses = status_future.await?.into_iter();
+        let disk_probes = statuses.map(|DiskStatus { disk, .. }| {
             let remote_disk = RemoteDisk {
                 node: Arc::clone(&node),
-                id: disk_id,
+                id: disk,
             };
             async move {
-                match remote_disk.fetch_page(None, 1).await {
+                match remote_disk.fetch_copy_page(None, 1).await {
                     Ok(_) => Ok(remote_disk),
                     Err(error) => Err(format!(
                         "failed to list the shards of disk {}: {error}",
@@ -238,10 +236,7 @@ struct RemoteNode {
 impl RemoteNode {
     async fn get_or_reconnect_peer(&self) -> Result<Arc<Peer>, FetchError> {
         let mut cached_peer = self.peer.lock().await;
-        if let Some(cached_peer) = cached_peer
-            .as_ref()
-            .filter(|cached_peer| cached_peer.is_alive())
-        {
+        if let Some(cached_peer) = cached_peer.as_ref().filter(|peer| peer.is_alive()) {
             return Ok(Arc::clone(cached_peer));
         }
         let result = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
@@ -297,7 +292,7 @@ struct RemoteDisk {
 }
 
 impl RemoteDisk {
-    async fn fetch_page(
+    async fn fetch_copy_page(
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
@@ -306,8 +301,8 @@ impl RemoteDisk {
         let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
         let response_future = self.node.with_retries(async |peer| {
             match peer
-                .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies {
-                    request_id: request,
+                .request(RESPONSE_TIMEOUT, |request_id| ToNode::ListCopies {
+                    request_id,
                     disk,
                     after,
                     limit,
@@ -327,7 +322,7 @@ impl RemoteDisk {
         };
         Ok(CopyPage {
             copies: listing.entries.into_iter().map(to_stored_copy).collect(),
-            next: listing.next.map(ShardKey::from),
+            next_cursor: listing.next.map(ShardKey::from),
         })
     }
 
@@ -342,7 +337,7 @@ impl RemoteDisk {
             payload_bytes,
             ..
         } = *copy;
-        let (shard, payload_len) = (
+        let (shard_ref, payload_len) = (
             ShardRef {
                 stripe,
                 index,
@@ -364,7 +359,7 @@ impl RemoteDisk {
                 .map_err(|_| FetchError::MemoryTimeout)?;
             let make_request = |request_id, destination| ToNode::Fetch {
                 request_id,
-                shard,
+                shard: shard_ref,
                 offset: 0,
                 bytes: payload_bytes,
                 destination,
@@ -395,14 +390,18 @@ impl RecoverySource for RemoteDisk {
         cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, RecoverySourceError> {
-        match self.node.runtime.block_on(self.fetch_page(cursor, limit)) {
+        match self
+            .node
+            .runtime
+            .block_on(self.fetch_copy_page(cursor, limit))
+        {
             // Treat the disk of an unreachable node as empty. `with_retries` has already logged the
             // failure.
             Err(FetchError::ConnectionLost) => Ok(CopyPage::default()),
             page => page.map_err(RecoverySourceError::Remote),
         }
     }
-    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
+    fn read_shard(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
         self.node
             .runtime
             .block_on(self.fetch_payload(copy))

@@ -26,26 +26,26 @@ pub(super) struct ShardToRepair {
 /// The repair work that one version of the cluster map assigns to this node.
 pub(super) struct RepairAssignment<'a> {
     map: &'a ClusterMap,
-    local_disks: BTreeSet<DiskId>,
+    local_disk_ids: BTreeSet<DiskId>,
     /// The slots that are moving to a local disk, mapped to that disk.
     moving_slots: BTreeMap<(PlacementGroupId, ShardIndex), DiskId>,
     postponed_shards: Option<&'a FailedShards>,
 }
 
 impl<'a> RepairAssignment<'a> {
-    pub(super) fn new(map: &'a ClusterMap, local_disks: impl Iterator<Item = DiskId>) -> Self {
-        let local_disks: BTreeSet<DiskId> = local_disks.collect();
+    pub(super) fn new(map: &'a ClusterMap, local_disk_ids: impl Iterator<Item = DiskId>) -> Self {
+        let local_disk_ids: BTreeSet<DiskId> = local_disk_ids.collect();
         let mut moving_slots = BTreeMap::new();
-        for (group_id, placement_group) in (0..).map(PlacementGroupId).zip(&map.groups) {
+        for (placement_group_id, placement_group) in (0..).map(PlacementGroupId).zip(&map.groups) {
             for (index, slot) in ShardIndex::all().zip(&placement_group.slots) {
-                if !slot.sources.is_empty() && local_disks.contains(&slot.disk) {
-                    moving_slots.insert((group_id, index), slot.disk);
+                if !slot.sources.is_empty() && local_disk_ids.contains(&slot.disk) {
+                    moving_slots.insert((placement_group_id, index), slot.disk);
                 }
             }
         }
         Self {
             map,
-            local_disks,
+            local_disk_ids,
             moving_slots,
             postponed_shards: None,
         }
@@ -73,14 +73,15 @@ impl<'a> RepairAssignment<'a> {
     /// - This assignment neither includes nor postpones it.
     pub(super) fn has_new_losses(&self, new_map: &ClusterMap) -> bool {
         let is_source_lost = |source_disk_id: &DiskId| {
-            let node = new_map
+            let source_node = new_map
                 .node_of(*source_disk_id)
                 .and_then(|node| new_map.nodes.get(&node));
-            new_map.is_lost(*source_disk_id) || node.is_none_or(|node| node.state == NodeState::Out)
+            new_map.is_lost(*source_disk_id)
+                || source_node.is_none_or(|node| node.state == NodeState::Out)
         };
-        let has_lost_source = |(group, index): &(PlacementGroupId, ShardIndex)| {
+        let has_lost_source = |(placement_group_id, index): &(PlacementGroupId, ShardIndex)| {
             new_map
-                .placement_group(*group)
+                .placement_group(*placement_group_id)
                 .is_some_and(|placement_group| {
                     placement_group
                         .slot(*index)
@@ -89,13 +90,13 @@ impl<'a> RepairAssignment<'a> {
                         .any(is_source_lost)
                 })
         };
-        let is_already_known = |slot: &(PlacementGroupId, ShardIndex)| {
-            self.moving_slots.contains_key(slot)
+        let is_already_known = |slot_key: &(PlacementGroupId, ShardIndex)| {
+            self.moving_slots.contains_key(slot_key)
                 || self
                     .postponed_shards
-                    .is_some_and(|postponed_shards| postponed_shards.slots.contains(slot))
+                    .is_some_and(|postponed_shards| postponed_shards.slots.contains(slot_key))
         };
-        let new_assignment = RepairAssignment::new(new_map, self.local_disks.iter().copied());
+        let new_assignment = RepairAssignment::new(new_map, self.local_disk_ids.iter().copied());
         new_assignment
             .moving_slots
             .keys()
@@ -106,23 +107,24 @@ impl<'a> RepairAssignment<'a> {
     /// [`RepairAssignment::shards_to_repair`] may be non-empty.
     fn scan_selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(PlacementGroupId).zip(&self.map.groups).flat_map(
-            |(group_id, placement_group)| {
+            |(placement_group_id, placement_group)| {
                 ShardIndex::all()
                     .zip(&placement_group.slots)
-                    .map(move |(index, slot)| (group_id, index, slot))
+                    .map(move |(index, slot)| (placement_group_id, index, slot))
             },
         );
         let is_moving =
-            |slot: (PlacementGroupId, ShardIndex)| self.moving_slots.contains_key(&slot);
-        let selector_for_slot =
-            |(group, index, _): (PlacementGroupId, ShardIndex, &Slot)| match is_moving((
-                group, index,
-            )) {
-                true => StripeSelector::Group(group),
-                false => StripeSelector::OverridesOfSlot(group, index),
-            };
+            |slot_key: (PlacementGroupId, ShardIndex)| self.moving_slots.contains_key(&slot_key);
+        let selector_for_slot = |(placement_group_id, index, _): (
+            PlacementGroupId,
+            ShardIndex,
+            &Slot,
+        )| match is_moving((placement_group_id, index)) {
+            true => StripeSelector::Group(placement_group_id),
+            false => StripeSelector::OverridesOfSlot(placement_group_id, index),
+        };
         slots
-            .filter(|(_, _, slot)| self.local_disks.contains(&slot.disk))
+            .filter(|(_, _, slot)| self.local_disk_ids.contains(&slot.disk))
             .map(selector_for_slot)
             .collect()
     }
@@ -144,15 +146,15 @@ impl<'a> RepairAssignment<'a> {
             let home_disk = self
                 .map
                 .home_disk_of(row, index)
-                .filter(|disk_id| self.local_disks.contains(disk_id))?;
+                .filter(|disk_id| self.local_disk_ids.contains(disk_id))?;
             let override_disk = row.override_for(index);
             let is_not_postponed = self
                 .postponed_shards
                 .is_none_or(|postponed_shards| !postponed_shards.contains(row.id, index));
             let is_moving = self.moving_slots.contains_key(&(row.group, index));
-            let is_needed = ((override_disk.is_some() && is_not_postponed) || is_moving)
+            let needs_repair = ((override_disk.is_some() && is_not_postponed) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
-            is_needed.then_some(ShardToRepair {
+            needs_repair.then_some(ShardToRepair {
                 index,
                 home_disk,
                 override_disk,
@@ -310,13 +312,13 @@ mod tests {
         let mut map = test_cluster_map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         let (shard_3, mut failed_shards) = (ShardIndex::new(3).unwrap(), FailedShards::default());
-        let (lost_stripe, mut new_stripe) = (stripe_row(0, &[(3, 9)]), stripe_row(0, &[(3, 9)]));
+        let (failed_stripe, mut new_stripe) = (stripe_row(0, &[(3, 9)]), stripe_row(0, &[(3, 9)]));
         new_stripe.id.counter += 1;
-        failed_shards.add(&lost_stripe, shard_3);
+        failed_shards.add(&failed_stripe, shard_3);
         let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)))
             .without_postponed(&failed_shards);
         assert_eq!(
-            [&lost_stripe, &new_stripe].map(|row| assignment.shards_to_repair(row).len()),
+            [&failed_stripe, &new_stripe].map(|row| assignment.shards_to_repair(row).len()),
             [0, 1]
         );
         assert!(

@@ -26,7 +26,7 @@ const MAX_STRIPES_PER_DISK: usize = 24;
 ///
 /// A higher limit would not be faster. It would cause more page faults on all nodes, and those cost
 /// more than the reconstruction itself.
-const MAX_BYTES_PER_DISK: usize = 8 << 20;
+const IN_FLIGHT_BYTES_PER_DISK: usize = 8 << 20;
 /// A repair counts as slow if its latency exceeds `fastest latency * SLOW_FACTOR + SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
@@ -54,7 +54,7 @@ pub(super) struct ConcurrencyLimit {
     min_stripes: usize,
     max_stripes: usize,
     current_stripe_limit: usize,
-    max_bytes: usize,
+    max_in_flight_bytes: usize,
     is_adaptation_disabled: bool,
     /// The number of stripes repaired since the last adjustment, and how many of those repairs were
     /// slow.
@@ -73,7 +73,7 @@ impl ConcurrencyLimit {
             max_stripes: (MAX_STRIPES_PER_DISK * disk_count).max(MAX_STRIPES_FLOOR),
             current_stripe_limit: (INITIAL_STRIPES_PER_DISK * disk_count)
                 .max(INITIAL_STRIPES_FLOOR),
-            max_bytes: MAX_BYTES_PER_DISK * disk_count.max(1),
+            max_in_flight_bytes: IN_FLIGHT_BYTES_PER_DISK * disk_count.max(1),
             is_adaptation_disabled,
             repair_and_slow_counts: (0, 0),
             min_latencies: BTreeMap::new(),
@@ -93,7 +93,7 @@ impl ConcurrencyLimit {
     ) -> bool {
         running_stripe_count == 0
             || (running_stripe_count < self.limit_for_rank(urgency_rank)
-                && total_bytes <= self.max_bytes)
+                && total_bytes <= self.max_in_flight_bytes)
     }
 
     /// Returns the concurrency limit for a stripe of this rank; lower ranks are more urgent.
@@ -110,7 +110,7 @@ impl ConcurrencyLimit {
     pub(super) fn record_latency(
         &mut self,
         method: RepairMethod,
-        bytes: usize,
+        repaired_bytes: usize,
         latency: Duration,
         now: Instant,
     ) {
@@ -118,7 +118,7 @@ impl ConcurrencyLimit {
             self.previous_min_latencies = std::mem::take(&mut self.min_latencies);
             self.window_started_at = now;
         }
-        let latency_class = (method, bytes.next_power_of_two().ilog2());
+        let latency_class = (method, repaired_bytes.next_power_of_two().ilog2());
         let window_minimum = self.min_latencies.entry(latency_class).or_insert(latency);
         *window_minimum = latency.min(*window_minimum);
         let previous_minimum = self
@@ -126,10 +126,10 @@ impl ConcurrencyLimit {
             .get(&latency_class)
             .copied()
             .unwrap_or(Duration::MAX);
-        let window_minimum = previous_minimum.min(*window_minimum);
+        let baseline_latency = previous_minimum.min(*window_minimum);
         self.repair_and_slow_counts.0 += 1;
         self.repair_and_slow_counts.1 +=
-            usize::from(latency > window_minimum * SLOW_FACTOR + SLOW_MARGIN);
+            usize::from(latency > baseline_latency * SLOW_FACTOR + SLOW_MARGIN);
         if self.repair_and_slow_counts.0 < self.current_stripe_limit {
             return;
         }

@@ -13,7 +13,8 @@
 
 use super::resources::RepairResources;
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, reconstruction_input_bytes,
+    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct_shards,
+    reconstruction_input_bytes,
 };
 use crate::OpenDisks;
 use crate::peer::FetchError;
@@ -48,7 +49,7 @@ pub(crate) struct ReconstructionHelper {
 }
 
 impl ReconstructionHelper {
-    /// Reconstructs shard `index` of a stripe into `output_buffer`, which must be large enough for
+    /// Reconstructs shard `shard_index` of a stripe into `output_buffer`, which must be large enough for
     /// the shard.
     ///
     /// Fails immediately with `Overloaded` if there is no memory for the ten input shards, or if
@@ -56,7 +57,7 @@ impl ReconstructionHelper {
     pub(crate) async fn reconstruct_shard(
         &self,
         row: StripeRow,
-        index: ShardIndex,
+        shard_index: ShardIndex,
         output_buffer: Buffer,
     ) -> Result<FetchedBlocks<Buffer>, ShardError> {
         let pool = self.resources.get_pool_as_helper().map_err(|error| {
@@ -67,11 +68,11 @@ impl ReconstructionHelper {
             ShardError::Overloaded
         })?;
         let _reservation = pool
-            .try_reserve(reconstruction_input_bytes(&row))
+            .try_reserve_memory(reconstruction_input_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
         let time_limit = RECONSTRUCT_TIMEOUT.scaled();
         if !self.resources.bandwidth_limiter.can_finish_within(
-            row.shape().data_shards() * row.shard_bytes(),
+            row.shape().data_shard_count() * row.shard_bytes(),
             time_limit / 2,
         ) {
             return Err(ShardError::Overloaded);
@@ -83,14 +84,22 @@ impl ReconstructionHelper {
             pool,
             feature_level: self.metadata.level(),
         };
-        let reconstruction = timeout(time_limit, async {
-            let candidates = sources.rank_candidate_inputs(&row, &[index], None).await?;
+        let reconstruction_future = timeout(time_limit, async {
+            let candidates = sources
+                .rank_candidate_inputs(&row, &[shard_index], None)
+                .await?;
             let mut output_buffer = output_buffer;
             for verify_mode in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
-                let inputs = sources.fetch_inputs(&row, &candidates, verify_mode).await?;
+                let input_shards = sources.fetch_inputs(&row, &candidates, verify_mode).await?;
                 let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
                 let reconstruct_blocking = move || {
-                    self::reconstruct_and_verify(&*codec, &row, index, &inputs, output_buffer)
+                    self::reconstruct_and_verify(
+                        &*codec,
+                        &row,
+                        shard_index,
+                        &input_shards,
+                        output_buffer,
+                    )
                 };
                 match tokio::task::spawn_blocking(reconstruct_blocking)
                     .await
@@ -105,7 +114,7 @@ impl ReconstructionHelper {
             // other inputs.
             Err(FetchError::WrongShard)
         });
-        reconstruction
+        reconstruction_future
             .await
             .map_err(|_| ShardError::Overloaded)?
             .map_err(to_shard_error)
@@ -118,7 +127,7 @@ impl ReconstructionHelper {
 fn reconstruct_and_verify(
     codec: &dyn Codec,
     row: &StripeRow,
-    index: ShardIndex,
+    shard_index: ShardIndex,
     input_shards: &[FetchedShard],
     mut output_buffer: Buffer,
 ) -> Result<Result<FetchedBlocks<Buffer>, Buffer>, FetchError> {
@@ -126,21 +135,21 @@ fn reconstruct_and_verify(
     let payload = output_buffer
         .get_mut(..shard_bytes)
         .ok_or(FetchError::Rejected(ShardError::Malformed))?;
-    reconstruct(
+    reconstruct_shards(
         codec,
         row,
         input_shards,
-        &mut [(index.get(), &mut *payload)],
+        &mut [(shard_index.get(), &mut *payload)],
     )?;
     let checksums = ShardChecksums {
         payload_bytes: shard_bytes as u32,
         block_sums: block_sums(payload).to_vec(),
     };
-    let is_valid = matches_digest(row, index, &checksums);
+    let is_valid = matches_digest(row, shard_index, &checksums);
     Ok(if is_valid {
         Ok(FetchedBlocks {
-            memory: output_buffer,
-            range: 0..shard_bytes,
+            buffer: output_buffer,
+            buffer_range: 0..shard_bytes,
             checksums,
         })
     } else {
@@ -201,11 +210,11 @@ impl HelperLoads {
             .iter()
             .enumerate()
             .min_by_key(|(_, node)| preference_key(node))?;
-        let node = candidate_nodes.remove(position);
-        loads.entry(node).or_default().shards_in_progress += 1;
+        let node_id = candidate_nodes.remove(position);
+        loads.entry(node_id).or_default().shards_in_progress += 1;
         Some(HelperLoadGuard {
             loads: self,
-            node_id: node,
+            node_id,
         })
     }
 }
@@ -237,24 +246,24 @@ pub(super) fn helper_candidates(
     feature_level: Level,
     map: &ClusterMap,
     row: &StripeRow,
-    lost_index: ShardIndex,
+    lost_shard_index: ShardIndex,
     is_local: impl Fn(&DiskId) -> bool,
 ) -> Vec<NodeId> {
     if feature_level < REMOTE_RECONSTRUCTION_LEVEL {
         return Vec::new();
     }
-    let other_indices = row.shards().filter(|index| *index != lost_index);
+    let other_indices = row.shards().filter(|index| *index != lost_shard_index);
     let holder_disks = other_indices.filter_map(|index| map.shard_locations(row, index).next());
     let remote_holder_disks =
         holder_disks.filter(|holder| map.is_usable(*holder) && !is_local(holder));
-    let mut nodes: Vec<NodeId> = remote_holder_disks
+    let mut node_ids: Vec<NodeId> = remote_holder_disks
         .filter_map(|holder| map.node_of(holder))
         .collect();
-    nodes.sort_unstable();
-    nodes.dedup();
-    let rotation = row.id.counter as usize % nodes.len().max(1);
-    nodes.rotate_left(rotation);
-    nodes
+    node_ids.sort_unstable();
+    node_ids.dedup();
+    let rotation = row.id.counter as usize % node_ids.len().max(1);
+    node_ids.rotate_left(rotation);
+    node_ids
 }
 
 fn to_shard_error(error: FetchError) -> ShardError {
@@ -323,14 +332,14 @@ mod tests {
         let (mut map, lost_index) = (test_cluster_map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let helper_ids = |feature_level, stripe_counter| {
-            let nodes = helper_candidates(
+            let node_ids = helper_candidates(
                 feature_level,
                 &map,
                 &stripe_row(stripe_counter),
                 lost_index,
                 |disk| *disk == DiskId(4),
             );
-            nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
+            node_ids.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(
             helper_ids(Level(3), 0),
@@ -346,16 +355,17 @@ mod tests {
     #[test]
     fn least_busy_helper_is_chosen_and_ties_go_to_used_helpers() {
         let (loads, started_at) = (HelperLoads::default(), Instant::now());
-        let pick_at = |nodes: &[u32], now| {
-            let mut nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-            let guard = loads.take_least_busy(&mut nodes, now).unwrap();
+        let pick_at = |node_numbers: &[u32], now| {
+            let mut candidate_nodes: Vec<NodeId> =
+                node_numbers.iter().copied().map(NodeId).collect();
+            let guard = loads.take_least_busy(&mut candidate_nodes, now).unwrap();
             assert!(
-                !nodes.contains(&guard.node_id),
+                !candidate_nodes.contains(&guard.node_id),
                 "a helper is not tried twice"
             );
             guard
         };
-        let pick = |nodes: &[u32]| pick_at(nodes, started_at);
+        let pick = |node_numbers: &[u32]| pick_at(node_numbers, started_at);
         let (first_guard, second_guard) = (pick(&[4, 5, 6]), pick(&[4, 5, 6]));
         assert_eq!(
             (first_guard.node_id, second_guard.node_id),

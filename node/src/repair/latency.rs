@@ -17,9 +17,9 @@ const EWMA_DIVISOR: u32 = 4;
 pub(super) struct DiskLatencies(Mutex<HashMap<DiskId, (Instant, Duration)>>);
 
 impl DiskLatencies {
-    pub(super) fn record_latency(&self, disk: DiskId, latency: Duration, now: Instant) {
+    pub(super) fn record_latency(&self, disk_id: DiskId, latency: Duration, now: Instant) {
         let mut latencies = self.0.lock();
-        let (sampled_at, mean_latency) = latencies.entry(disk).or_insert((now, latency));
+        let (sampled_at, mean_latency) = latencies.entry(disk_id).or_insert((now, latency));
         let is_recent = now.duration_since(*sampled_at) < SAMPLE_TTL;
         *mean_latency = if is_recent {
             (*mean_latency * (EWMA_DIVISOR - 1) + latency) / EWMA_DIVISOR
@@ -31,8 +31,8 @@ impl DiskLatencies {
 
     /// Returns the disk's latency on a log2 scale, or 0 if there is no recent sample. The scale is
     /// coarse so that disks of similar speed rank equally and share the work.
-    pub(super) fn latency_rank(&self, disk: DiskId, now: Instant) -> u32 {
-        let sample = self.0.lock().get(&disk).copied();
+    pub(super) fn latency_rank(&self, disk_id: DiskId, now: Instant) -> u32 {
+        let sample = self.0.lock().get(&disk_id).copied();
         let recent_sample =
             sample.filter(|(sampled_at, _)| now.duration_since(*sampled_at) < SAMPLE_TTL);
         recent_sample.map_or(0, |(_, mean_latency)| {

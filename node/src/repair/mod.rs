@@ -79,13 +79,13 @@ const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duratio
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node's repair task. Dropping it stops the task.
-pub struct Repair {
+pub struct RepairTask {
     counters: Arc<RepairCounters>,
     helper: Arc<ReconstructionHelper>,
     _task: BackgroundTask,
 }
 
-impl Repair {
+impl RepairTask {
     pub(crate) fn start(
         config: &NodeConfig,
         open_disks: watch::Receiver<OpenDisks>,
@@ -110,12 +110,12 @@ impl Repair {
         Self {
             counters,
             helper: Arc::new(helper),
-            _task: BackgroundTask::spawn(worker.run(open_disks)),
+            _task: BackgroundTask::spawn(worker.run_rounds_forever(open_disks)),
         }
     }
 
     /// Returns the handler that reconstructs shards for other nodes.
-    pub(crate) fn helper(&self) -> &Arc<ReconstructionHelper> {
+    pub(crate) fn reconstruction_helper(&self) -> &Arc<ReconstructionHelper> {
         &self.helper
     }
 
@@ -154,20 +154,20 @@ enum RoundError {
     #[error("failed to allocate registered memory for repair: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("the repair of a stripe panicked")]
-    JobPanicked,
+    StripeRepairPanicked,
 }
 
 impl RepairWorker {
-    async fn run(mut self, open_disks: watch::Receiver<OpenDisks>) {
+    async fn run_rounds_forever(mut self, open_disks: watch::Receiver<OpenDisks>) {
         let mut next_spread_at = Instant::now();
         loop {
             self.disks.clone_from(&open_disks.borrow());
             let in_service_disk_count = self
                 .disks
                 .values()
-                .filter(|store| store.is_in_service())
+                .filter(|store| store.is_fully_functional())
                 .count();
-            let epoch = self.metadata.map().epoch;
+            let map_epoch = self.metadata.map().epoch;
             let outcome = RepairRound::new(&self).run().await;
             self.counters.end_round();
             match outcome {
@@ -204,7 +204,7 @@ impl RepairWorker {
             // Wait for a new map, or until `ROUND_INTERVAL` has passed.
             let _ = timeout(
                 ROUND_INTERVAL.scaled(),
-                self.metadata.wait_for_map_after(epoch),
+                self.metadata.wait_for_map_after(map_epoch),
             )
             .await;
         }

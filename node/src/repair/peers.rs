@@ -41,7 +41,11 @@ impl PeerConnections {
     }
 
     /// Returns a live connection to `node_id`, connecting if necessary.
-    pub(super) async fn get(&self, node_id: NodeId, map: &ClusterMap) -> Option<PeerCell> {
+    pub(super) async fn get_or_connect(
+        &self,
+        node_id: NodeId,
+        map: &ClusterMap,
+    ) -> Option<PeerCell> {
         let (peer_cell, failed_peer_cell) = {
             let mut connections = self.connections.lock().await;
             let (last_attempt_at, peer_cell) = connections
@@ -72,15 +76,15 @@ impl PeerConnections {
         Some(peer_cell)
     }
 
-    async fn connect(&self, node_id: NodeId, map: &ClusterMap) -> Option<Peer> {
+    async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
         let hello = Hello {
-            node: node_id,
+            node,
             ..self.hello.clone()
         };
-        let advertised_endpoints = &map.nodes.get(&node_id)?.endpoints;
+        let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
         // Start at a different endpoint for each pair of nodes, to spread connections over the
         // peer's network interfaces.
-        let endpoint_rotation = self.hello.node.0.wrapping_add(node_id.0) as usize;
+        let endpoint_rotation = self.hello.node.0.wrapping_add(node.0) as usize;
         for endpoint in self
             .domain
             .candidate_endpoints(advertised_endpoints, endpoint_rotation)
@@ -89,7 +93,7 @@ impl PeerConnections {
                 Ok(peer) => return Some(peer),
                 Err(error) => {
                     tracing::info!(
-                        node = %node_id,
+                        node = %node,
                         %endpoint,
                         reason = error.to_string(),
                         "failed to connect to another node for shard repair"

@@ -46,15 +46,15 @@ impl FailedShards {
         }
     }
 
-    pub(super) fn contains(&self, stripe: StripeId, index: ShardIndex) -> bool {
-        self.shards.contains(&(stripe, index))
+    pub(super) fn contains(&self, stripe_id: StripeId, index: ShardIndex) -> bool {
+        self.shards.contains(&(stripe_id, index))
     }
 }
 
 /// The cluster state at the time of a failed repair. If it changes, a retry may succeed.
 #[derive(Clone, Default)]
 pub(super) struct RetryConditions {
-    pub(super) epoch: Epoch,
+    pub(super) map_epoch: Epoch,
     /// Local disks with free space.
     pub(super) writable_disks: BTreeSet<DiskId>,
 }
@@ -79,7 +79,7 @@ impl PostponedShards {
         now: Instant,
     ) -> Arc<FailedShards> {
         let state = self.0.lock();
-        let is_unchanged = conditions.epoch == state.conditions.epoch
+        let is_unchanged = conditions.map_epoch == state.conditions.map_epoch
             && conditions
                 .writable_disks
                 .is_subset(&state.conditions.writable_disks);
@@ -104,7 +104,7 @@ impl PostponedShards {
             *state = BackoffState::default();
             return;
         }
-        let previous_backoff = if conditions.epoch == state.conditions.epoch {
+        let previous_backoff = if conditions.map_epoch == state.conditions.map_epoch {
             state.backoff
         } else {
             Duration::ZERO
@@ -128,7 +128,7 @@ mod tests {
         let (postponed_shards, started_at) = (PostponedShards::default(), Instant::now());
         let instant_after_seconds = |seconds| started_at + Duration::from_secs(seconds).scaled();
         let make_conditions = |epoch, writable_disks: &[u32]| RetryConditions {
-            epoch: Epoch(epoch),
+            map_epoch: Epoch(epoch),
             writable_disks: writable_disks.iter().copied().map(DiskId).collect(),
         };
         let record_failure = |conditions: RetryConditions, seconds| {

@@ -47,13 +47,13 @@ impl RepairCounters {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
     }
 
-    pub(super) fn record_rebuilt(&self, bytes: usize) {
+    pub(super) fn record_rebuilt_shard(&self, bytes: usize) {
         self.shards_rebuilt.fetch_add(1, Ordering::Relaxed);
         self.bytes_rebuilt
             .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn record_read(&self, bytes: usize) {
+    pub(super) fn record_bytes_read(&self, bytes: usize) {
         self.bytes_read.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 

@@ -18,7 +18,8 @@ use super::assignment::ShardToRepair;
 use super::concurrency::RepairMethod;
 use super::help::{HelperLoads, helper_candidates};
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, reconstruction_input_bytes,
+    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct_shards,
+    reconstruction_input_bytes,
 };
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
@@ -86,11 +87,11 @@ impl RepairJob {
     pub(super) async fn run(self, context: &RepairContext) -> RepairJobResult {
         let Self {
             row,
-            shards_to_repair: needed_shards,
+            shards_to_repair,
         } = self;
         let (mut repaired_shards, mut missing_shards, mut failed_shards) =
             (Vec::new(), Vec::new(), Vec::new());
-        for shard_to_repair in needed_shards {
+        for shard_to_repair in shards_to_repair {
             match context.check_local_copy(&row, shard_to_repair).await {
                 LocalCopyStatus::Intact => repaired_shards.push(shard_to_repair),
                 LocalCopyStatus::Missing
@@ -110,7 +111,11 @@ impl RepairJob {
         let record_buffer_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
             // Shards are copied one at a time, so it is enough to reserve memory for one record.
-            let _reservation = context.sources.pool.reserve(record_buffer_bytes).await;
+            let _reservation = context
+                .sources
+                .pool
+                .reserve_memory(record_buffer_bytes)
+                .await;
             for shard_to_repair in missing_shards {
                 let started_at = Instant::now();
                 match context
@@ -158,7 +163,9 @@ impl RepairJob {
             let _reservation = context
                 .sources
                 .pool
-                .reserve(reconstruction_input_bytes(&row) + lost_shards.len() * record_buffer_bytes)
+                .reserve_memory(
+                    reconstruction_input_bytes(&row) + lost_shards.len() * record_buffer_bytes,
+                )
                 .await;
             let started_at = Instant::now();
             match context
@@ -281,11 +288,11 @@ impl RepairContext {
             } else {
                 &self.rebalance_limiter
             };
-            let shard = (row, shard_to_repair.index);
+            let row_and_index = (row, shard_to_repair.index);
             let result = self
                 .sources
                 .fetch_remote(
-                    shard,
+                    row_and_index,
                     holder_disk_id,
                     record_buffer,
                     payload_offset,
@@ -294,12 +301,12 @@ impl RepairContext {
                 )
                 .await;
             if let Ok(FetchedShard {
-                memory: record_buffer,
-                checksums: table,
+                buffer: record_buffer,
+                checksums: shard_checksums,
                 ..
             }) = result
             {
-                return build_record(map, row, shard_to_repair, record_buffer, &table);
+                return build_record(map, row, shard_to_repair, record_buffer, &shard_checksums);
             }
         }
         None
@@ -319,14 +326,14 @@ impl RepairContext {
             feature_level,
             ..
         } = &self.sources;
-        let mut helper_nodes =
+        let mut helper_node_ids =
             helper_candidates(*feature_level, map, row, shard_to_repair.index, |disk_id| {
                 local_disks.contains_key(disk_id)
             });
         for _ in 0..HELPER_ATTEMPTS_MAX {
             let helper_guard = self
                 .helper_loads
-                .take_least_busy(&mut helper_nodes, Instant::now())?;
+                .take_least_busy(&mut helper_node_ids, Instant::now())?;
             let record_buffer = self
                 .sources
                 .pool
@@ -372,8 +379,8 @@ impl RepairContext {
         let (mut tried_input_sets, mut candidates_to_reread) = (BTreeSet::new(), None);
         let attempts_verifying_inputs = iter::once(None)
             .chain((0..PARITY_SHARDS).map(Some))
-            .map(|first_parity| (first_parity, VerifyMode::EachShard));
-        for (first_parity, verify_mode) in
+            .map(|first_parity_index| (first_parity_index, VerifyMode::EachShard));
+        for (first_parity_index, verify_mode) in
             iter::once((None, VerifyMode::ResultOnly)).chain(attempts_verifying_inputs)
         {
             if lost_shards.is_empty() {
@@ -387,25 +394,27 @@ impl RepairContext {
                 Some(candidates) => candidates,
                 None => {
                     self.sources
-                        .rank_candidate_inputs(row, &lost_indices, first_parity)
+                        .rank_candidate_inputs(row, &lost_indices, first_parity_index)
                         .await?
                 }
             };
             let input_indices: BTreeSet<ShardIndex> = candidates
                 .iter()
-                .take(row.shape().data_shards())
+                .take(row.shape().data_shard_count())
                 .copied()
                 .collect();
             if verify_mode == VerifyMode::EachShard && !tried_input_sets.insert(input_indices) {
                 continue;
             }
-            let inputs = self
+            let input_shards = self
                 .sources
                 .fetch_inputs(row, &candidates, verify_mode)
                 .await?;
             candidates_to_reread = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
-            let has_only_data_inputs = inputs.iter().all(|input| input.index.is_data());
-            let records = self.reconstruct_records(row, lost_shards, inputs).await?;
+            let has_only_data_inputs = input_shards.iter().all(|input| input.index.is_data());
+            let records = self
+                .reconstruct_records(row, lost_shards, input_shards)
+                .await?;
             for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
                 match record {
                     Some(record) => {
@@ -461,23 +470,31 @@ impl RepairContext {
             Arc::clone(&self.sources.resources.codec),
         );
         let (row, lost_shards) = (row.clone(), lost_shards.to_vec());
-        let task = tokio::task::spawn_blocking(move || {
+        let reconstruction_task = tokio::task::spawn_blocking(move || {
             let payload_range = payload_offset_bytes(row.shard_bytes())
                 ..payload_offset_bytes(row.shard_bytes()) + row.shard_bytes();
-            let outputs = lost_shards.iter().zip(&mut record_buffers);
-            let mut outputs: Vec<(usize, &mut [u8])> = outputs
-                .filter_map(|(shard, record)| {
-                    Some((shard.index.get(), record.get_mut(payload_range.clone())?))
+            let shards_and_buffers = lost_shards.iter().zip(&mut record_buffers);
+            let mut output_buffers: Vec<(usize, &mut [u8])> = shards_and_buffers
+                .filter_map(|(shard, record_buffer)| {
+                    Some((
+                        shard.index.get(),
+                        record_buffer.get_mut(payload_range.clone())?,
+                    ))
                 })
                 .collect();
-            reconstruct(&*codec, &row, &input_shards, &mut outputs)?;
-            let verified_records = lost_shards
-                .iter()
-                .zip(record_buffers)
-                .map(|(shard, record)| verify_and_build_record(&map, &row, *shard, record));
+            reconstruct_shards(&*codec, &row, &input_shards, &mut output_buffers)?;
+            let verified_records =
+                lost_shards
+                    .iter()
+                    .zip(record_buffers)
+                    .map(|(shard, record_buffer)| {
+                        verify_and_build_record(&map, &row, *shard, record_buffer)
+                    });
             Ok(verified_records.collect())
         });
-        task.await.map_err(|_| FetchError::WrongShard)?
+        reconstruction_task
+            .await
+            .map_err(|_| FetchError::WrongShard)?
     }
 
     async fn store_on_home_disk(
@@ -499,7 +516,7 @@ impl RepairContext {
                 self.sources
                     .resources
                     .counters
-                    .record_rebuilt(payload_bytes);
+                    .record_rebuilt_shard(payload_bytes);
                 repaired_shards.push(shard_to_repair);
             }
             Err(error) => {
@@ -529,10 +546,11 @@ fn verify_and_build_record(
 ) -> Option<VerifiedRecord<Buffer>> {
     let (payload_offset, shard_bytes) =
         (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
-    let checksums = block_sums(record_buffer.get(payload_offset..payload_offset + shard_bytes)?);
+    let block_checksums =
+        block_sums(record_buffer.get(payload_offset..payload_offset + shard_bytes)?);
     let shard_checksums = ShardChecksums {
         payload_bytes: shard_bytes as u32,
-        block_sums: checksums.to_vec(),
+        block_sums: block_checksums.to_vec(),
     };
     if !matches_digest(row, shard_to_repair.index, &shard_checksums) {
         tracing::warn!(

@@ -50,7 +50,7 @@ pub(super) struct RepairPool {
     pub(super) peers: PeerConnections,
     buffer_pool: Pool,
     page_permits: Arc<Semaphore>,
-    total_pages: usize,
+    reservable_page_count: usize,
 }
 
 impl RepairResources {
@@ -66,12 +66,12 @@ impl RepairResources {
     }
 
     pub(super) fn get_or_create_pool(&self) -> Result<Arc<RepairPool>, OpenError> {
-        let mut state = self.pool_state.lock();
-        if let Some(pool) = &state.pool {
+        let mut pool_state = self.pool_state.lock();
+        if let Some(pool) = &pool_state.pool {
             return Ok(Arc::clone(pool));
         }
         let pool = Arc::new(RepairPool::new(&self.config)?);
-        state.pool = Some(Arc::clone(&pool));
+        pool_state.pool = Some(Arc::clone(&pool));
         Ok(pool)
     }
 
@@ -85,17 +85,17 @@ impl RepairResources {
     /// Releases the pool, unless it is in use or recently served a reconstruction for another node.
     pub(super) async fn release_pool_if_idle(&self) {
         let idle_pool = {
-            let mut state = self.pool_state.lock();
-            let is_pool_needed = state.last_helped_at.is_some_and(|last_helped_at| {
+            let mut pool_state = self.pool_state.lock();
+            let is_pool_needed = pool_state.last_helped_at.is_some_and(|last_helped_at| {
                 last_helped_at.elapsed() < HELPER_IDLE_TIMEOUT.scaled()
-            }) || state
+            }) || pool_state
                 .pool
                 .as_ref()
                 .is_some_and(|pool| Arc::strong_count(pool) > 1);
             if is_pool_needed {
                 None
             } else {
-                state.pool.take()
+                pool_state.pool.take()
             }
         };
         if let Some(pool) = idle_pool {
@@ -107,29 +107,30 @@ impl RepairResources {
 impl RepairPool {
     fn new(config: &NodeConfig) -> Result<Self, OpenError> {
         let (providers, optional_providers) = all_and_optional_providers(&config.fabric);
-        let (name, key) = (
+        let (domain_name, cluster_key) = (
             format!("repair-{}", config.node.0),
             config.cluster_key.clone(),
         );
         let pool_bytes = config.repair.memory_bytes_for_disks(config.disks.len());
-        let mut domain_config = DomainConfig::with_providers(providers, &name, key, pool_bytes);
+        let mut domain_config =
+            DomainConfig::with_providers(providers, &domain_name, cluster_key, pool_bytes);
         domain_config.tunables = config.tunables.clone();
         let domain = Domain::open_with_fallback(domain_config, &optional_providers)?;
         let buffer_pool = domain.pool().clone();
         // Leave an eighth unreserved, to absorb fragmentation.
-        let total_pages = buffer_pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
-        let page_permits = Arc::new(Semaphore::new(total_pages));
+        let reservable_page_count = buffer_pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
+        let page_permits = Arc::new(Semaphore::new(reservable_page_count));
         Ok(Self {
             peers: PeerConnections::new(config, domain),
             buffer_pool,
             page_permits,
-            total_pages,
+            reservable_page_count,
         })
     }
 
     /// Waits until `bytes` of the pool can be reserved. A task must release its reservation before
     /// it makes another, or tasks could deadlock waiting for each other.
-    pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn reserve_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.page_permits)
             .acquire_many_owned(self.pages_for_bytes(bytes))
             .await
@@ -137,18 +138,18 @@ impl RepairPool {
     }
 
     /// Reserves memory if it is available now.
-    pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_reserve_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.page_permits)
             .try_acquire_many_owned(self.pages_for_bytes(bytes))
             .ok()
     }
 
     fn pages_for_bytes(&self, bytes: usize) -> u32 {
-        bytes.div_ceil(PAGE_BYTES).min(self.total_pages) as u32
+        bytes.div_ceil(PAGE_BYTES).min(self.reservable_page_count) as u32
     }
 
-    /// Takes a buffer from the pool. The caller must hold a reservation from `reserve` or
-    /// `try_reserve` that covers it.
+    /// Takes a buffer from the pool. The caller must hold a reservation from `reserve_memory` or
+    /// `try_reserve_memory` that covers it.
     pub(super) async fn lease_buffer(&self, bytes: usize) -> Result<Buffer, FetchError> {
         let result = timeout(BUFFER_LEASE_TIMEOUT.scaled(), self.buffer_pool.lease(bytes)).await;
         result

@@ -24,7 +24,7 @@ use super::spread::{full_or_unhealthy_disks, is_healthy_with_space};
 use super::work::RoundScheduler;
 use super::{RepairWorker, RoundError};
 use crate::store::ShardKey;
-use crate::stripe_table::fetch_row;
+use crate::stripe_table::fetch_stripe_row;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
@@ -63,7 +63,7 @@ impl<'a> RepairRound<'a> {
 
     pub(super) async fn run(self) -> Result<RoundOutcome, RoundError> {
         let worker = self.worker;
-        let mut damage_repair_jobs = self.jobs_for_damaged_copies().await?;
+        let mut damage_repair_jobs = self.plan_damaged_copy_repairs().await?;
         let has_moving_slots = self.has_moving_slots(&worker.metadata.map());
         if !has_moving_slots {
             worker.deferred_slots.clear();
@@ -112,7 +112,7 @@ impl<'a> RepairRound<'a> {
         let result = match scheduler.scan_all_ranks(&assignment, &urgency_ranks).await {
             Ok(()) => {
                 scheduler
-                    .repair_damaged(std::mem::take(&mut damage_repair_jobs))
+                    .repair_damaged_copies(std::mem::take(&mut damage_repair_jobs))
                     .await
             }
             scan_result => scan_result,
@@ -140,18 +140,20 @@ impl<'a> RepairRound<'a> {
     }
 
     /// Records the shards that remain unrepaired, for progress reports and for later rounds.
-    fn record_outcome(&self, epoch: Epoch, failed_shards: FailedShards) -> RoundOutcome {
-        let remaining_shards =
+    fn record_outcome(&self, map_epoch: Epoch, failed_shards: FailedShards) -> RoundOutcome {
+        let remaining_shard_count =
             self.postponed_shards_to_skip.shard_count + failed_shards.shard_count;
-        self.worker.counters.set_shards_remaining(remaining_shards);
+        self.worker
+            .counters
+            .set_shards_remaining(remaining_shard_count);
         if self.postponed_shards_to_skip.shard_count == 0 {
             self.worker.postponed_shards.record_round_failures(
-                retry_conditions(self.worker, epoch),
+                retry_conditions(self.worker, map_epoch),
                 failed_shards,
                 Instant::now(),
             );
         }
-        if remaining_shards == 0 {
+        if remaining_shard_count == 0 {
             RoundOutcome::Done
         } else {
             RoundOutcome::Incomplete
@@ -167,13 +169,13 @@ impl<'a> RepairRound<'a> {
         self.worker
             .disks
             .iter()
-            .filter(|(_, store)| store.is_in_service())
+            .filter(|(_, store)| store.is_fully_functional())
             .map(|(disk_id, _)| *disk_id)
     }
 
     /// Returns repair jobs for the damaged shards on local disks. A damaged shard that no stripe
     /// row references gets no job, and is marked as unreferenced instead.
-    async fn jobs_for_damaged_copies(&self) -> Result<Vec<RepairJob>, RoundError> {
+    async fn plan_damaged_copy_repairs(&self) -> Result<Vec<RepairJob>, RoundError> {
         let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
         for disk_id in self.disks_in_service() {
             let keys = self
@@ -208,7 +210,7 @@ impl<'a> RepairRound<'a> {
                 .index_groups()
                 .contains(&stripe_id.meta_group);
             let row = if may_have_row {
-                fetch_row(&self.worker.metadata, stripe_id).await?
+                fetch_stripe_row(&self.worker.metadata, stripe_id).await?
             } else {
                 None
             };
@@ -226,7 +228,7 @@ impl<'a> RepairRound<'a> {
                         .await;
                 }
             }
-            let needed_shards: Vec<ShardToRepair> = referenced_copies
+            let shards_to_repair: Vec<ShardToRepair> = referenced_copies
                 .into_iter()
                 .map(|(disk_id, key)| ShardToRepair {
                     index: key.index,
@@ -234,10 +236,10 @@ impl<'a> RepairRound<'a> {
                     override_disk: None,
                 })
                 .collect();
-            if let Some(row) = row.filter(|_| !needed_shards.is_empty()) {
+            if let Some(row) = row.filter(|_| !shards_to_repair.is_empty()) {
                 jobs.push(RepairJob {
                     row,
-                    shards_to_repair: needed_shards,
+                    shards_to_repair,
                 });
             }
         }
@@ -275,9 +277,9 @@ impl<'a> RepairRound<'a> {
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
         while let Some(page) = row_scan.next_page().await? {
             for row in &page {
-                let needed_count = assignment.shards_to_repair(row).len();
-                if needed_count > 0 {
-                    shard_count += needed_count as u64;
+                let row_shard_count = assignment.shards_to_repair(row).len();
+                if row_shard_count > 0 {
+                    shard_count += row_shard_count as u64;
                     urgency_ranks.insert(assignment.urgency_rank(row));
                 }
             }
@@ -286,13 +288,13 @@ impl<'a> RepairRound<'a> {
     }
 }
 
-fn retry_conditions(worker: &RepairWorker, epoch: Epoch) -> RetryConditions {
+fn retry_conditions(worker: &RepairWorker, map_epoch: Epoch) -> RetryConditions {
     let writable_disks = worker
         .disks
         .iter()
         .filter(|(_, store)| is_healthy_with_space(&store.status()));
     RetryConditions {
-        epoch,
+        map_epoch,
         writable_disks: writable_disks.map(|(disk_id, _)| *disk_id).collect(),
     }
 }

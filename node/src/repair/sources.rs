@@ -41,8 +41,8 @@ pub(super) struct ShardSources {
 /// A shard's payload, at `range` of `memory`.
 pub(super) struct FetchedShard {
     pub(super) index: ShardIndex,
-    pub(super) memory: Buffer,
-    pub(super) range: std::ops::Range<usize>,
+    pub(super) buffer: Buffer,
+    pub(super) payload_range: std::ops::Range<usize>,
     /// The shard's block checksums, as reported by the node that holds it. They are known to match
     /// the payload only if the shard was fetched with `VerifyMode::EachShard`.
     pub(super) checksums: ShardChecksums,
@@ -60,7 +60,7 @@ pub(super) enum VerifyMode {
 
 /// Returns the memory needed for the inputs of a reconstruction, in bytes.
 pub(super) fn reconstruction_input_bytes(row: &StripeRow) -> usize {
-    row.shape().data_shards() * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
+    row.shape().data_shard_count() * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
 }
 
 pub(super) fn matches_digest(
@@ -77,19 +77,19 @@ pub(super) fn matches_digest(
         ) == row.digests[index.get()]
 }
 
-/// Reconstructs the shards in `outputs`, which pairs each shard index with its output buffer.
-/// `inputs` must hold as many shards as the stripe has data shards.
-pub(super) fn reconstruct(
+/// Reconstructs the shards in `output_buffers`, which pairs each shard index with its output buffer.
+/// `input_shards` must hold as many shards as the stripe has data shards.
+pub(super) fn reconstruct_shards(
     codec: &dyn Codec,
     row: &StripeRow,
-    inputs: &[FetchedShard],
-    outputs: &mut [(usize, &mut [u8])],
+    input_shards: &[FetchedShard],
+    output_buffers: &mut [(usize, &mut [u8])],
 ) -> Result<(), FetchError> {
     let mut present_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-    for input in inputs {
-        present_shards[input.index.get()] = input.memory.get(input.range.clone());
+    for input in input_shards {
+        present_shards[input.index.get()] = input.buffer.get(input.payload_range.clone());
     }
-    reconstruct_shortened(codec, row.shape(), &present_shards, outputs).map_err(|error| {
+    reconstruct_shortened(codec, row.shape(), &present_shards, output_buffers).map_err(|error| {
         tracing::error!(stripe = %row.id, %error, "failed to reconstruct a stripe");
         FetchError::WrongShard
     })
@@ -114,11 +114,12 @@ impl ShardSources {
         first_parity_index: Option<usize>,
     ) -> Result<Vec<ShardIndex>, FetchError> {
         let (start_index, shape) = (row.id.counter as usize, row.shape());
-        let candidates = (0..TOTAL_SHARDS)
+        let candidate_indices = (0..TOTAL_SHARDS)
             .filter_map(|step| ShardIndex::new((start_index.wrapping_add(step)) % TOTAL_SHARDS))
-            .filter(|index| shape.stores(*index) && !lost_indices.contains(index));
+            .filter(|index| shape.stores_shard(*index) && !lost_indices.contains(index));
         let reachability_checks = join_all(
-            candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)),
+            candidate_indices
+                .map(async |index| self.is_reachable(row, index).await.then_some(index)),
         );
         let mut ordered_candidates: Vec<ShardIndex> =
             reachability_checks.await.into_iter().flatten().collect();
@@ -128,15 +129,16 @@ impl ShardSources {
         };
         let now = Instant::now();
         let latency_rank = |index: ShardIndex| {
-            let holder = self
+            let holder_disk_id = self
                 .map
                 .shard_locations(row, index)
                 .next()
                 .filter(|_| first_parity_index.is_none());
-            let holder = holder.filter(|holder| !self.local_disks.contains_key(holder));
+            let remote_disk_id =
+                holder_disk_id.filter(|holder| !self.local_disks.contains_key(holder));
             // Order: local disks, then disks with no recent sample, then by latency.
-            holder.map_or(0, |holder| {
-                1 + self.resources.latencies.latency_rank(holder, now)
+            remote_disk_id.map_or(0, |remote_disk_id| {
+                1 + self.resources.latencies.latency_rank(remote_disk_id, now)
             })
         };
         ordered_candidates.sort_by_cached_key(|index| {
@@ -146,22 +148,24 @@ impl ShardSources {
                 .any(|holder| self.map.is_lost(holder));
             (may_hang, parity_rank(*index), latency_rank(*index))
         });
-        if ordered_candidates.len() < shape.data_shards() {
+        if ordered_candidates.len() < shape.data_shard_count() {
             return Err(FetchError::ConnectionLost);
         }
         Ok(ordered_candidates)
     }
 
-    /// Fetches the shards in `candidates` in order, until there are enough for a reconstruction.
+    /// Fetches the shards in `candidate_indices` in order, until there are enough for a reconstruction.
     /// Skips unreadable shards.
     pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,
-        candidates: &[ShardIndex],
+        candidate_indices: &[ShardIndex],
         verify_mode: VerifyMode,
     ) -> Result<Vec<FetchedShard>, FetchError> {
-        let (mut untried_candidates, input_count) =
-            (candidates.iter().copied(), row.shape().data_shards());
+        let (mut untried_candidates, input_count) = (
+            candidate_indices.iter().copied(),
+            row.shape().data_shard_count(),
+        );
         let (mut inputs, mut last_error) =
             (Vec::with_capacity(input_count), FetchError::ConnectionLost);
         while inputs.len() < input_count {
@@ -190,11 +194,11 @@ impl ShardSources {
 
     /// Returns whether the shard is on a local disk, or on a node that accepts a connection.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
-        for holder in self.map.shard_locations(row, index).collect::<Vec<_>>() {
-            let is_local = self.local_disks.contains_key(&holder);
-            let node = self.map.node_of(holder);
+        for holder_disk_id in self.map.shard_locations(row, index).collect::<Vec<_>>() {
+            let is_local = self.local_disks.contains_key(&holder_disk_id);
+            let node_id = self.map.node_of(holder_disk_id);
             if is_local
-                || matches!(node, Some(node) if self.pool.peers.get(node, &self.map).await.is_some())
+                || matches!(node_id, Some(node_id) if self.pool.peers.get_or_connect(node_id, &self.map).await.is_some())
             {
                 return true;
             }
@@ -210,17 +214,17 @@ impl ShardSources {
         verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
         let mut last_error = FetchError::ConnectionLost;
-        for holder in self.map.shard_locations(row, index).collect::<Vec<_>>() {
+        for holder_disk_id in self.map.shard_locations(row, index).collect::<Vec<_>>() {
             let buffer = self
                 .pool
                 .lease_buffer(fetch_buffer_bytes(row.shard_bytes()))
                 .await?;
-            let result = match self.local_disks.get(&holder) {
+            let result = match self.local_disks.get(&holder_disk_id) {
                 Some(store) => read_local(store, row, index, buffer, verify_mode).await,
                 None => {
                     self.fetch_remote(
                         (row, index),
-                        holder,
+                        holder_disk_id,
                         buffer,
                         0,
                         &self.resources.bandwidth_limiter,
@@ -237,11 +241,11 @@ impl ShardSources {
         Err(last_error)
     }
 
-    /// Fetches a shard's payload from the remote disk `holder`, into `payload_buffer` at `payload_offset`.
+    /// Fetches a shard's payload from the remote disk `holder_disk_id`, into `payload_buffer` at `payload_offset`.
     pub(super) async fn fetch_remote(
         &self,
         (row, index): (&StripeRow, ShardIndex),
-        holder: DiskId,
+        holder_disk_id: DiskId,
         mut payload_buffer: Buffer,
         payload_offset: usize,
         limiter: &RateLimiter,
@@ -249,11 +253,14 @@ impl ShardSources {
     ) -> Result<FetchedShard, FetchError> {
         let shard_bytes = row.shard_bytes();
         let digest = row.digests[index.get()];
-        let node = self.map.node_of(holder).ok_or(FetchError::ConnectionLost)?;
+        let node_id = self
+            .map
+            .node_of(holder_disk_id)
+            .ok_or(FetchError::ConnectionLost)?;
         let peer_cell = self
             .pool
             .peers
-            .get(node, &self.map)
+            .get_or_connect(node_id, &self.map)
             .await
             .ok_or(FetchError::ConnectionLost)?;
         let peer = peer_cell
@@ -261,13 +268,14 @@ impl ShardSources {
             .and_then(Option::as_ref)
             .ok_or(FetchError::ConnectionLost)?;
         limiter.acquire(shard_bytes).await;
-        let shard = ShardRef {
+        let shard_ref = ShardRef {
             stripe: row.id,
             index,
-            disk: holder,
+            disk: holder_disk_id,
             digest,
         };
-        let (range, started_at) = (payload_offset..payload_offset + shard_bytes, Instant::now());
+        let (payload_range, started_at) =
+            (payload_offset..payload_offset + shard_bytes, Instant::now());
         let mut skips_remote_verification = self.feature_level >= VERIFY_AT_READER_LEVEL;
         loop {
             let (epoch, bytes) = (self.map.epoch, shard_bytes as u32);
@@ -275,14 +283,14 @@ impl ShardSources {
                 true => ToNode::FetchUnverified {
                     epoch,
                     request_id,
-                    shard,
+                    shard: shard_ref,
                     offset: 0,
                     bytes,
                     destination,
                 },
                 false => ToNode::Fetch {
                     request_id,
-                    shard,
+                    shard: shard_ref,
                     offset: 0,
                     bytes,
                     destination,
@@ -291,26 +299,30 @@ impl ShardSources {
             let (buffer, checksums) = peer
                 .fetch(
                     payload_buffer,
-                    range.clone(),
+                    payload_range.clone(),
                     RESPONSE_TIMEOUT,
                     make_request,
                 )
                 .await?;
-            self.resources.counters.record_read(range.len());
-            let payload = buffer.get(range.clone()).ok_or(FetchError::WrongShard)?;
+            self.resources
+                .counters
+                .record_bytes_read(payload_range.len());
+            let payload = buffer
+                .get(payload_range.clone())
+                .ok_or(FetchError::WrongShard)?;
             let is_intact = || verify_blocks(payload, 0, &checksums.block_sums).is_ok();
             if matches_digest(row, index, &checksums)
                 && (verify_mode == VerifyMode::ResultOnly || is_intact())
             {
                 self.resources.latencies.record_latency(
-                    holder,
+                    holder_disk_id,
                     started_at.elapsed(),
                     Instant::now(),
                 );
                 return Ok(FetchedShard {
                     index,
-                    memory: buffer,
-                    range,
+                    buffer,
+                    payload_range,
                     checksums,
                 });
             }
@@ -323,11 +335,11 @@ impl ShardSources {
         }
     }
 
-    /// Asks `node` to reconstruct a lost shard into `range` of `buffer`. The caller must verify the
+    /// Asks `node_id` to reconstruct a lost shard into `range` of `buffer`. The caller must verify the
     /// result.
     pub(super) async fn reconstruct_on_node(
         &self,
-        node: NodeId,
+        node_id: NodeId,
         row: &StripeRow,
         index: ShardIndex,
         buffer: Buffer,
@@ -336,7 +348,7 @@ impl ShardSources {
         let peer_cell = self
             .pool
             .peers
-            .get(node, &self.map)
+            .get_or_connect(node_id, &self.map)
             .await
             .ok_or(FetchError::ConnectionLost)?;
         let peer = peer_cell
@@ -347,14 +359,14 @@ impl ShardSources {
         self.resources.bandwidth_limiter.acquire(shard_bytes).await;
         let make_request = |request_id, destination| ToNode::Reconstruct {
             request_id,
-            row: Box::new(row.clone()),
+            stripe_row: Box::new(row.clone()),
             index,
             destination,
         };
         let (buffer, _) = peer
             .fetch(buffer, range, RECONSTRUCT_TIMEOUT, make_request)
             .await?;
-        self.resources.counters.record_read(shard_bytes);
+        self.resources.counters.record_bytes_read(shard_bytes);
         Ok(buffer)
     }
 }
@@ -383,16 +395,16 @@ async fn read_local(
     };
     let read_future = store.fetch_async(options, full_range, buffer);
     let FetchedBlocks {
-        memory: buffer,
-        range,
-        checksums: table,
+        buffer,
+        buffer_range,
+        checksums: shard_checksums,
     } = store
         .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), read_future)
         .await?;
     Ok(FetchedShard {
         index,
-        memory: buffer,
-        range,
-        checksums: table,
+        buffer,
+        payload_range: buffer_range,
+        checksums: shard_checksums,
     })
 }

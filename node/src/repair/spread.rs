@@ -122,7 +122,7 @@ async fn find_spread_jobs(
     is_local: impl Fn(&DiskId) -> bool,
 ) -> Result<Vec<RepairJob>, RoundError> {
     let mut ranked_jobs = Vec::new();
-    for meta_group in worker.metadata.index_groups() {
+    for meta_group_id in worker.metadata.index_groups() {
         let mut cursor = None;
         loop {
             let query = IndexQuery::StripesWithOverrides {
@@ -130,7 +130,7 @@ async fn find_spread_jobs(
                 limit: STRIPES_MAX as u32,
             };
             let IndexResponse::Stripes(rows) =
-                worker.metadata.query(meta_group, query).await?.response
+                worker.metadata.query(meta_group_id, query).await?.response
             else {
                 return Err(RoundError::UnexpectedResponse);
             };
@@ -142,19 +142,19 @@ async fn find_spread_jobs(
                 let moves = moves
                     .into_iter()
                     .filter(|(_, destination)| is_local(destination));
-                let needed_shards: Vec<ShardToRepair> = moves
+                let shards_to_repair: Vec<ShardToRepair> = moves
                     .map(|(index, disk)| ShardToRepair {
                         index,
                         home_disk: disk,
                         override_disk: row.override_for(index),
                     })
                     .collect();
-                if !needed_shards.is_empty() {
+                if !shards_to_repair.is_empty() {
                     ranked_jobs.push((
                         map.redundancy(&row).node_tolerance,
                         RepairJob {
                             row,
-                            shards_to_repair: needed_shards,
+                            shards_to_repair,
                         },
                     ));
                 }
@@ -180,13 +180,13 @@ async fn commit_new_location(
 ) -> Result<bool, RoundError> {
     let ShardToRepair {
         index,
-        home_disk: new_disk,
-        override_disk: Some(previous_disk),
+        home_disk: new_disk_id,
+        override_disk: Some(previous_disk_id),
     } = shard
     else {
         return Ok(false);
     };
-    let Some(store) = context.sources.local_disks.get(&new_disk) else {
+    let Some(store) = context.sources.local_disks.get(&new_disk_id) else {
         return Ok(false);
     };
     let key = ShardKey {
@@ -195,8 +195,11 @@ async fn commit_new_location(
         digest: row.digests[index.get()],
     };
     let verification = async {
-        let pin = store.block_tombstoning().await;
-        store.verify_async(key).await.map(|()| pin)
+        let tombstoning_pause_guard = store.block_tombstoning().await;
+        store
+            .verify_async(key)
+            .await
+            .map(|()| tombstoning_pause_guard)
     };
     let result = store
         .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verification)
@@ -207,10 +210,10 @@ async fn commit_new_location(
     let command = spread_command(vec![(
         DisplacedShard {
             stripe: row.id,
-            index,
-            disk: previous_disk,
+            shard_index: index,
+            disk: previous_disk_id,
         },
-        new_disk,
+        new_disk_id,
     )]);
     let command_id = CommandId {
         lease: LeaseId(0),
@@ -218,7 +221,7 @@ async fn commit_new_location(
     };
     let envelope = Envelope {
         id: command_id,
-        config: ConfigVersion(u64::MAX),
+        config_version: ConfigVersion(u64::MAX),
         command,
     };
     let response = worker.metadata.commit(row.id.meta_group, envelope).await?;

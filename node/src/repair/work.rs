@@ -16,7 +16,7 @@ use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::sources::ShardSources;
 use super::{RepairWorker, RoundError};
 use crate::rate_limiter::RateLimiter;
-use crate::stripe_table::fetch_row;
+use crate::stripe_table::fetch_stripe_row;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -100,15 +100,15 @@ impl<'a> RoundScheduler<'a> {
         assignment: &RepairAssignment<'_>,
         urgency_ranks: &BTreeSet<usize>,
     ) -> Result<(), RoundError> {
-        let mut handled_stripes = HashSet::new();
+        let mut handled_stripe_ids = HashSet::new();
         for rank in urgency_ranks
             .iter()
             .take(urgency_ranks.len().saturating_sub(1))
         {
-            self.scan_and_repair(assignment, Some(*rank), &mut handled_stripes)
+            self.scan_and_repair(assignment, Some(*rank), &mut handled_stripe_ids)
                 .await?;
         }
-        self.scan_and_repair(assignment, None, &mut handled_stripes)
+        self.scan_and_repair(assignment, None, &mut handled_stripe_ids)
             .await
     }
 
@@ -116,7 +116,7 @@ impl<'a> RoundScheduler<'a> {
         &mut self,
         assignment: &RepairAssignment<'_>,
         only_rank: Option<usize>,
-        handled_stripes: &mut HashSet<StripeId>,
+        handled_stripe_ids: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
         while !self.check_for_new_losses(assignment)
@@ -124,23 +124,23 @@ impl<'a> RoundScheduler<'a> {
         {
             self.refresh_rebalance_rate().await;
             for row in page {
-                let needed_shards = assignment.shards_to_repair(&row);
+                let shards_to_repair = assignment.shards_to_repair(&row);
                 let is_selected = only_rank
-                    .is_none_or(|only_rank| assignment.urgency_rank(&row) == only_rank)
-                    && !handled_stripes.contains(&row.id);
-                if needed_shards.is_empty() || !is_selected {
+                    .is_none_or(|rank| assignment.urgency_rank(&row) == rank)
+                    && !handled_stripe_ids.contains(&row.id);
+                if shards_to_repair.is_empty() || !is_selected {
                     continue;
                 }
-                if only_rank.is_some() && handled_stripes.len() < HANDLED_STRIPES_MAX {
-                    handled_stripes.insert(row.id);
+                if only_rank.is_some() && handled_stripe_ids.len() < HANDLED_STRIPES_MAX {
+                    handled_stripe_ids.insert(row.id);
                 }
-                let only_rank = only_rank.unwrap_or_else(|| assignment.urgency_rank(&row));
+                let urgency_rank = only_rank.unwrap_or_else(|| assignment.urgency_rank(&row));
                 self.start_job(
                     RepairJob {
                         row,
-                        shards_to_repair: needed_shards,
+                        shards_to_repair,
                     },
-                    only_rank,
+                    urgency_rank,
                 )
                 .await?;
             }
@@ -189,7 +189,10 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Rebuilds damaged shards on the disks that hold them, at the highest urgency.
-    pub(super) async fn repair_damaged(&mut self, jobs: Vec<RepairJob>) -> Result<(), RoundError> {
+    pub(super) async fn repair_damaged_copies(
+        &mut self,
+        jobs: Vec<RepairJob>,
+    ) -> Result<(), RoundError> {
         for job in jobs {
             self.start_job(job, 0).await?;
         }
@@ -232,13 +235,13 @@ impl<'a> RoundScheduler<'a> {
             row,
             repaired_shards,
             failed_shards,
-            latency_sample: latency,
+            latency_sample,
         }) = job_result
         else {
-            return Err(RoundError::JobPanicked);
+            return Err(RoundError::StripeRepairPanicked);
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
-        if let Some((method, duration)) = latency {
+        if let Some((method, duration)) = latency_sample {
             self.concurrency_limit.record_latency(
                 method,
                 row.shard_bytes(),
@@ -246,7 +249,11 @@ impl<'a> RoundScheduler<'a> {
                 Instant::now(),
             );
         }
-        if !failed_shards.is_empty() && fetch_row(&self.worker.metadata, row.id).await?.is_none() {
+        if !failed_shards.is_empty()
+            && fetch_stripe_row(&self.worker.metadata, row.id)
+                .await?
+                .is_none()
+        {
             // The object was deleted meanwhile, along with its shards.
             return Ok(());
         }
@@ -256,7 +263,7 @@ impl<'a> RoundScheduler<'a> {
         let to_stale_override = |shard: ShardToRepair| {
             shard.override_disk.map(|disk| DisplacedShard {
                 stripe: row.id,
-                index: shard.index,
+                shard_index: shard.index,
                 disk,
             })
         };
@@ -270,7 +277,7 @@ impl<'a> RoundScheduler<'a> {
     /// Clears the overrides of repaired shards, in each metadata group that has at least
     /// `min_batch_size` of them to clear.
     async fn clear_overrides(&mut self, min_batch_size: usize) -> Result<(), RoundError> {
-        for (&group, shards) in &mut self.overrides_to_clear {
+        for (&meta_group_id, shards) in &mut self.overrides_to_clear {
             if shards.len() < min_batch_size {
                 continue;
             }
@@ -284,11 +291,11 @@ impl<'a> RoundScheduler<'a> {
             };
             let envelope = Envelope {
                 id: command_id,
-                config: ConfigVersion(u64::MAX),
+                config_version: ConfigVersion(u64::MAX),
                 command,
             };
-            if let Err(error) = self.worker.metadata.commit(group, envelope).await? {
-                tracing::warn!(%group, %error, "failed to record that repaired shards are back on their assigned disks; will retry");
+            if let Err(error) = self.worker.metadata.commit(meta_group_id, envelope).await? {
+                tracing::warn!(group = %meta_group_id, %error, "failed to record that repaired shards are back on their assigned disks; will retry");
             }
         }
         Ok(())

@@ -37,7 +37,7 @@ use tenfour_types::DiskId;
 use tokio::sync::watch;
 
 /// A node's scrubbers. Dropping this value stops them.
-pub struct Scrub {
+pub struct NodeScrubbers {
     /// Declared first, and therefore dropped first. The scrubbers wait on `latest_request_number`,
     /// so they must be aborted before it is dropped.
     _scrubber_tasks: BackgroundTask,
@@ -46,7 +46,7 @@ pub struct Scrub {
     latest_request_number: watch::Sender<u64>,
 }
 
-impl Scrub {
+impl NodeScrubbers {
     pub(crate) fn start(
         config: &NodeConfig,
         open_disks: watch::Receiver<OpenDisks>,
@@ -67,7 +67,7 @@ impl Scrub {
             .keys()
             .for_each(|disk_id| counters.set_state(*disk_id, ScrubState::default(), 0));
         Self {
-            _scrubber_tasks: BackgroundTask::spawn(spawner.run(open_disks.clone())),
+            _scrubber_tasks: BackgroundTask::spawn(spawner.spawn_as_disks_open(open_disks.clone())),
             open_disks,
             counters,
             latest_request_number,
@@ -113,7 +113,7 @@ struct ScrubberSpawner {
 }
 
 impl ScrubberSpawner {
-    async fn run(self, mut open_disks: watch::Receiver<OpenDisks>) {
+    async fn spawn_as_disks_open(self, mut open_disks: watch::Receiver<OpenDisks>) {
         let mut scrubber_tasks: BTreeMap<DiskId, BackgroundTask> = BTreeMap::new();
         loop {
             let disks = open_disks.borrow_and_update().clone();

@@ -31,19 +31,19 @@ struct DiskCounters {
 
 impl ScrubCounters {
     /// Records a disk's scrub state, and the total size of the shards on it.
-    pub(super) fn set_state(&self, disk: DiskId, state: ScrubState, bytes_to_read: u64) {
+    pub(super) fn set_state(&self, disk_id: DiskId, state: ScrubState, bytes_to_read: u64) {
         let mut counters_by_disk = self.0.lock();
-        let disk_counters = counters_by_disk.entry(disk).or_default();
+        let disk_counters = counters_by_disk.entry(disk_id).or_default();
         (disk_counters.state, disk_counters.bytes_to_read) = (state, bytes_to_read);
     }
 
-    pub(super) fn record_intact(&self, disk: DiskId) {
-        self.0.lock().entry(disk).or_default().intact_count += 1;
+    pub(super) fn record_intact(&self, disk_id: DiskId) {
+        self.0.lock().entry(disk_id).or_default().intact_count += 1;
     }
 
-    pub(super) fn record_problem(&self, disk: DiskId, problem: ShardProblem) {
+    pub(super) fn record_problem(&self, disk_id: DiskId, problem: ShardProblem) {
         let mut counters_by_disk = self.0.lock();
-        let disk_counters = counters_by_disk.entry(disk).or_default();
+        let disk_counters = counters_by_disk.entry(disk_id).or_default();
         match problem {
             ShardProblem::Damaged => disk_counters.damaged_count += 1,
             ShardProblem::Unreadable => disk_counters.unreadable_count += 1,
@@ -65,12 +65,12 @@ impl ScrubCounters {
             oldest_cycle_age_seconds: Some(0),
             ..ScrubProgress::default()
         };
-        for (disk, disk_counters) in counters_by_disk.iter() {
+        for (disk_id, disk_counters) in counters_by_disk.iter() {
             total.intact_shards += disk_counters.intact_count;
             total.damaged_shards += disk_counters.damaged_count;
             total.unreadable_shards += disk_counters.unreadable_count;
             total.missing_shards += disk_counters.missing_count;
-            if !is_in_service(*disk) {
+            if !is_in_service(*disk_id) {
                 continue;
             }
             let state = &disk_counters.state;

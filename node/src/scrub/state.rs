@@ -58,13 +58,13 @@ impl ScrubState {
     /// Returns whether a cycle should start, on request or on schedule.
     pub(super) fn is_cycle_due(
         &self,
-        disk: DiskId,
+        disk_id: DiskId,
         latest_request_number: u64,
         cycle_period: Option<Duration>,
     ) -> bool {
         let is_schedule_due = |cycle_period: Duration| match self.last_cycle_end_s {
             Some(_) => self.uptime_s >= self.cycle_start_s + cycle_period.as_secs(),
-            None => self.uptime_s >= first_cycle_delay(disk, cycle_period).as_secs(),
+            None => self.uptime_s >= first_cycle_delay(disk_id, cycle_period).as_secs(),
         };
         latest_request_number > self.covered_request_number
             || (self.phase == ScrubPhase::Idle && cycle_period.is_some_and(is_schedule_due))
@@ -134,7 +134,7 @@ impl ScrubState {
         };
         let (uptime_s, cycle_start_s, encoded_cycle_end_s) =
             (next_u64()?, next_u64()?, next_u64()?);
-        let (request_number, completed_request_number, bytes_read, sequence_limit) =
+        let (covered_request_number, completed_request_number, bytes_read, sequence_limit) =
             (next_u64()?, next_u64()?, next_u64()?, next_u64()?);
         let phase = match rest.split_first()? {
             (0, []) => ScrubPhase::Idle,
@@ -149,7 +149,7 @@ impl ScrubState {
             uptime_s,
             cycle_start_s,
             last_cycle_end_s,
-            covered_request_number: request_number,
+            covered_request_number,
             completed_request_number,
             bytes_read,
             sequence_limit,
@@ -161,8 +161,8 @@ impl ScrubState {
 ///
 /// To stagger the disks, the delay depends on the fractional part of the disk id times the golden
 /// ratio. These fractions are evenly spread for any number of disks.
-fn first_cycle_delay(disk: DiskId, cycle_period: Duration) -> Duration {
-    let fixed_point_fraction = disk.0.wrapping_mul(0x9e37_79b9);
+fn first_cycle_delay(disk_id: DiskId, cycle_period: Duration) -> Duration {
+    let fixed_point_fraction = disk_id.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle_period)
         + (cycle_period / FIRST_CYCLE_SPREAD_DIVISOR)
             .mul_f64(f64::from(fixed_point_fraction) / f64::from(u32::MAX))

@@ -11,7 +11,7 @@
 
 use super::session::wait_for_stop;
 use crate::StartError;
-use crate::config::{CLIENT_CONNECTIONS_MAX, NodeConfig};
+use crate::config::{DIRECT_READ_CONNECTIONS_MAX, NodeConfig};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,22 +38,22 @@ const CONNECTIONS_PER_SESSION_MAX: usize = 2;
 const CHUNKS_PER_CLIENT_MAX: usize = 4;
 const PRIVATE_POOL_BYTES: usize = CHUNKS_PER_CLIENT_MAX * SHARD_BYTES_MAX;
 /// A connection is closed if no data was sent to its client during a whole interval of this length.
-const IDLE_INTERVAL: Duration = Duration::from_mins(2);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
 /// Interval between checks of whether a disconnected client has released its private pool.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long `wait_for_client` waits for a new connection to be added to `clients_by_session`.
-const REGISTRATION_WAIT: Duration = Duration::from_millis(250);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A client connection with a valid ticket.
-pub(super) struct Client {
+pub(super) struct ConnectedClient {
     pub(super) connection: Connection,
     /// One permit for each chunk that may be held in memory for this client.
     pub(super) chunk_permits: Semaphore,
     /// A random id for this connection. The node sends it to the client in the handshake
     /// (`NodeAdmission`).
     connection_id: u64,
-    /// Whether data was sent to this client in the current `IDLE_INTERVAL`.
-    was_used: AtomicBool,
+    /// Whether data was sent to this client in the current `IDLE_CHECK_INTERVAL`.
+    was_recently_used: AtomicBool,
 }
 
 /// The connections and memory through which a node sends direct reads to clients.
@@ -65,14 +65,14 @@ pub(super) struct DirectReadClients {
     pub(super) dc_domain: Option<ForeignDomain>,
     /// The buffer pool and transports of the client listeners. `None` if there are no listeners.
     listener_domain: Option<Domain>,
-    node: NodeId,
+    node_id: NodeId,
     cluster_key: ClusterKey,
     private_pool_config: DomainConfig,
     /// Limits the number of `shm` clients. Their private pools together may use half of
     /// `client_bytes`.
     private_pool_permits: Semaphore,
     /// The connections of each session, oldest first.
-    clients_by_session: Mutex<HashMap<u64, Vec<Arc<Client>>>>,
+    clients_by_session: Mutex<HashMap<u64, Vec<Arc<ConnectedClient>>>>,
     /// Signalled when a connection is added to `clients_by_session`.
     connection_added: Notify,
 }
@@ -87,7 +87,7 @@ impl DirectReadClients {
         } else {
             0
         };
-        let domain_config = |providers, pool_bytes| DomainConfig {
+        let make_domain_config = |providers, pool_bytes| DomainConfig {
             tunables: config.tunables.clone(),
             // Gateways offer direct reads only to unencrypted client sessions, so the cluster's
             // `wire_encryption` setting does not apply here.
@@ -101,9 +101,9 @@ impl DirectReadClients {
         };
         let (mut listener_domain, mut listeners) = (None, Vec::new());
         if !providers.is_empty() {
-            let shared_config =
-                domain_config(providers, config.client_bytes - total_private_pool_bytes);
-            let domain = Domain::open_with_fallback(shared_config, &optional_providers)?;
+            let listener_domain_config =
+                make_domain_config(providers, config.client_bytes - total_private_pool_bytes);
+            let domain = Domain::open_with_fallback(listener_domain_config, &optional_providers)?;
             listeners = domain
                 .listen_all(&config.client_listen)
                 .await
@@ -113,21 +113,21 @@ impl DirectReadClients {
         let endpoints: Vec<Endpoint> = listeners.iter().map(Listener::local_endpoint).collect();
         let dc_domain = open_dc_domain(config, &endpoints)?;
         let to_advertised_string = |endpoint| AdvertisedEndpoint::local(endpoint).to_string();
-        let clients = Self {
+        let direct_read_clients = Self {
             advertised_support: DirectReadSupport {
                 endpoints: endpoints.into_iter().map(to_advertised_string).collect(),
                 can_write_to_dc_targets: dc_domain.is_some(),
             },
             dc_domain,
             listener_domain,
-            node: config.node,
+            node_id: config.node,
             cluster_key: config.cluster_key.clone(),
-            private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
+            private_pool_config: make_domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
             private_pool_permits: Semaphore::new(total_private_pool_bytes / PRIVATE_POOL_BYTES),
             clients_by_session: Mutex::default(),
             connection_added: Notify::new(),
         };
-        Ok((clients, listeners))
+        Ok((direct_read_clients, listeners))
     }
 
     /// Returns the pool into which chunks for connected clients are read. No client can map it.
@@ -144,24 +144,30 @@ impl DirectReadClients {
         &self,
         session_id: u64,
         connection_id: u64,
-    ) -> Option<Arc<Client>> {
+    ) -> Option<Arc<ConnectedClient>> {
         let registration = async {
             loop {
                 let notified = self.connection_added.notified();
-                if let Some(client) = self.find_registered(session_id, connection_id) {
+                if let Some(client) = self.find_and_mark_used(session_id, connection_id) {
                     return client;
                 }
                 notified.await;
             }
         };
-        timeout(REGISTRATION_WAIT.scaled(), registration).await.ok()
+        timeout(REGISTRATION_TIMEOUT.scaled(), registration)
+            .await
+            .ok()
     }
 
-    fn find_registered(&self, session_id: u64, connection_id: u64) -> Option<Arc<Client>> {
+    fn find_and_mark_used(
+        &self,
+        session_id: u64,
+        connection_id: u64,
+    ) -> Option<Arc<ConnectedClient>> {
         let clients_by_session = self.clients_by_session.lock();
         let mut clients = clients_by_session.get(&session_id)?.iter();
         let client = clients.find(|client| client.connection_id == connection_id)?;
-        client.was_used.store(true, Ordering::Relaxed);
+        client.was_recently_used.store(true, Ordering::Relaxed);
         Some(client.clone())
     }
 
@@ -178,7 +184,7 @@ impl DirectReadClients {
                 Some(_) = connection_tasks.join_next() => continue,
                 () = wait_for_stop(&mut stop_receiver) => break,
             };
-            if connection_tasks.len() < CLIENT_CONNECTIONS_MAX {
+            if connection_tasks.len() < DIRECT_READ_CONNECTIONS_MAX {
                 connection_tasks.spawn(self.clone().serve_client(incoming));
             }
         }
@@ -198,7 +204,8 @@ impl DirectReadClients {
         };
         if incoming.provider() != Provider::Shm {
             if let Some(domain) = &self.listener_domain {
-                self.hold_connection(incoming, domain, ticket.session).await;
+                self.accept_and_hold_connection(incoming, domain, ticket.session)
+                    .await;
             }
             return;
         }
@@ -213,7 +220,7 @@ impl DirectReadClients {
             tracing::debug!("rejected an shm client: no memory is left for its private pool");
             return incoming.reject().await;
         };
-        self.hold_connection(incoming, &domain, ticket.session)
+        self.accept_and_hold_connection(incoming, &domain, ticket.session)
             .await;
         // Hold the permit for as long as the client may still be reading from the pool.
         while domain.pool().free_bytes() < domain.pool().capacity_bytes() {
@@ -223,14 +230,14 @@ impl DirectReadClients {
 
     /// Accepts a connection and registers it in `clients_by_session`. Returns after the connection
     /// has closed. The node closes it if it becomes idle or if the client sends anything.
-    async fn hold_connection(
+    async fn accept_and_hold_connection(
         &self,
         incoming: IncomingConnection,
         domain: &Domain,
         session_id: u64,
     ) {
         let admission = NodeAdmission {
-            node: self.node,
+            node: self.node_id,
             connection_id: rand::random(),
         };
         let connection = match incoming
@@ -240,11 +247,11 @@ impl DirectReadClients {
             Ok(connection) => connection,
             Err(error) => return tracing::debug!(%error, "failed to accept a client's connection"),
         };
-        let client = Arc::new(Client {
+        let client = Arc::new(ConnectedClient {
             connection,
             chunk_permits: Semaphore::new(CHUNKS_PER_CLIENT_MAX),
             connection_id: admission.connection_id,
-            was_used: AtomicBool::new(false),
+            was_recently_used: AtomicBool::new(false),
         });
         let replaced_client = {
             let mut clients_by_session = self.clients_by_session.lock();
@@ -259,7 +266,7 @@ impl DirectReadClients {
         loop {
             tokio::select! {
                 _ = client.connection.recv() => break,
-                () = sleep(IDLE_INTERVAL) => if !client.was_used.swap(false, Ordering::Relaxed) {
+                () = sleep(IDLE_CHECK_INTERVAL) => if !client.was_recently_used.swap(false, Ordering::Relaxed) {
                     break;
                 },
             }

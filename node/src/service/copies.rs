@@ -13,27 +13,30 @@ pub(super) const PENDING_PAGES_MAX: usize = 64;
 /// Looks up a page of copies in a background task, since the disk may be slow.
 pub(super) fn spawn_list_page(
     store: Arc<DiskStore<Buffer>>,
-    cursor: Option<CopyKey>,
+    after_key: Option<CopyKey>,
     limit: u16,
     request_id: u32,
     pending_response: PendingResponse,
 ) {
-    let (cursor, limit) = (
-        cursor.map(ShardKey::from),
+    let (after_key, limit) = (
+        after_key.map(ShardKey::from),
         usize::from(limit.clamp(1, COPIES_PER_PAGE_MAX)),
     );
     tokio::spawn(async move {
         let listing_result = store
-            .run_blocking(move |store| store.list_copies(cursor, limit))
+            .run_blocking(move |store| store.list_copies(after_key, limit))
             .await;
-        let result = listing_result
-            .and_then(|listing_result| listing_result)
-            .map(to_response);
+        let result = listing_result.and_then(|inner| inner).map(to_response);
         pending_response.send(StorageResponse::ListedCopies { request_id, result });
     });
 }
 
-fn to_response(CopyPage { copies, next }: CopyPage) -> ShardCopyPage {
+fn to_response(
+    CopyPage {
+        copies,
+        next_cursor,
+    }: CopyPage,
+) -> ShardCopyPage {
     let entries = copies.iter().map(
         |StoredCopy {
              key, payload_bytes, ..
@@ -41,6 +44,6 @@ fn to_response(CopyPage { copies, next }: CopyPage) -> ShardCopyPage {
     );
     ShardCopyPage {
         entries: entries.collect(),
-        next: next.as_ref().map(CopyKey::from),
+        next: next_cursor.as_ref().map(CopyKey::from),
     }
 }

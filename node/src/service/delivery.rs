@@ -40,12 +40,12 @@ type DeliveryResult = Result<[u8; 32], DeliveryError>;
 /// A chunk that has been read and verified.
 struct VerifiedChunk {
     data: Frozen,
-    digest: [u8; 32],
+    chunk_digest: [u8; 32],
 }
 
 impl VerifiedChunk {
     /// Copies the chunk to `buffer`, which then replaces `self.data`. The lengths must be equal.
-    fn move_into(&mut self, mut buffer: Buffer) {
+    fn move_to_buffer(&mut self, mut buffer: Buffer) {
         buffer.copy_from_slice(&self.data);
         self.data = buffer.freeze();
     }
@@ -77,7 +77,7 @@ impl GatewayDeliveries {
         })
     }
 
-    pub(super) async fn start(self: &Arc<Self>, request_id: u32, delivery: ChunkDelivery) {
+    pub(super) async fn spawn_delivery(self: &Arc<Self>, request_id: u32, delivery: ChunkDelivery) {
         let Ok(permit) = self.delivery_permits.clone().try_acquire_owned() else {
             return self
                 .respond(request_id, Err(ShardError::Overloaded.into()))
@@ -88,10 +88,11 @@ impl GatewayDeliveries {
             match delivery.destination {
                 Destination::Connection {
                     session,
-                    connection_id: connection,
+                    connection_id,
                     remote,
                 } => {
-                    let write = deliveries.write_to_client(&delivery, session, connection, remote);
+                    let write =
+                        deliveries.write_over_connection(&delivery, session, connection_id, remote);
                     deliveries.respond(request_id, write.await).await;
                 }
                 Destination::DcTarget(dc_destination) => {
@@ -121,12 +122,12 @@ impl GatewayDeliveries {
         let _ = self.gateway_connection.post_send(message.into()).await;
     }
 
-    async fn write_to_client(
+    async fn write_over_connection(
         &self,
         delivery: &ChunkDelivery,
         session_id: u64,
         connection_id: u64,
-        destination: Remote,
+        client_memory: Remote,
     ) -> DeliveryResult {
         let clients = self.node_state.direct_read_clients.get();
         let clients = clients.ok_or(DeliveryError::NotConnected)?;
@@ -148,9 +149,9 @@ impl GatewayDeliveries {
                 self.read_chunk(delivery, connection.pool(), None).await?
             }
         };
-        let write_result = connection.write(chunk.data, destination, None).await;
+        let write_result = connection.write(chunk.data, client_memory, None).await;
         write_result.map_err(|_| DeliveryError::WriteFailed)?;
-        Ok(chunk.digest)
+        Ok(chunk.chunk_digest)
     }
 
     /// Delivers a chunk over the DC transport, in two steps. First reads the chunk and reports it
@@ -174,7 +175,7 @@ impl GatewayDeliveries {
         self.deliveries_awaiting_start_write
             .lock()
             .insert(request_id, sender);
-        self.respond(request_id, Ok(chunk.digest)).await;
+        self.respond(request_id, Ok(chunk.chunk_digest)).await;
         let start_write_result = timeout_at(start_write_deadline, receiver).await;
         self.deliveries_awaiting_start_write
             .lock()
@@ -198,7 +199,7 @@ impl GatewayDeliveries {
             completion.wait().await
         };
         let result = match timeout(DC_WRITE_TIMEOUT.scaled(), write).await {
-            Ok(Ok(())) => Ok(chunk.digest),
+            Ok(Ok(())) => Ok(chunk.chunk_digest),
             Ok(Err(_)) | Err(_) => {
                 queue_pair.close();
                 Err(DeliveryError::WriteFailed)
@@ -216,13 +217,13 @@ impl GatewayDeliveries {
         let domain = clients
             .and_then(|clients| clients.dc_domain.as_ref())
             .ok_or(DeliveryError::NotConnected)?;
-        let target = DcTarget {
+        let dc_target = DcTarget {
             number: dc_destination.target_number,
             key: dc_destination.access_key,
             gid: dc_destination.gid,
             lid: dc_destination.lid,
         };
-        let queue_pair = domain.connect_dc_target(&target).await.map_err(|error| {
+        let queue_pair = domain.connect_dc_target(&dc_target).await.map_err(|error| {
             // Warn once: this is the only sign that the node's device lacks DC transport.
             static WARNED: Once = Once::new();
             WARNED.call_once(|| {
@@ -289,25 +290,24 @@ impl GatewayDeliveries {
                 // Allocate the client's buffer only after the disk read. Successive chunks then
                 // reuse the same few pages of the client's pool, which are more likely to be in the
                 // CPU's cache.
-                let buffer =
-                    client_pool_clone.and_then(|read_pool| read_pool.try_lease(chunk.data.len()));
-                let is_copied = buffer.is_some();
+                let buffer = client_pool_clone.and_then(|pool| pool.try_lease(chunk.data.len()));
+                let is_in_client_pool = buffer.is_some();
                 if let Some(buffer) = buffer {
-                    chunk.move_into(buffer);
+                    chunk.move_to_buffer(buffer);
                 }
-                Ok((chunk, is_copied))
+                Ok((chunk, is_in_client_pool))
             });
             drop(sender.send(result));
         };
         store.fetch_with_options(options, fetch_range, read_buffer, Box::new(on_done));
-        let (mut chunk, is_copied) = receiver
+        let (mut chunk, is_in_client_pool) = receiver
             .await
             .unwrap_or(Err(ShardError::DiskOutOfService))?;
-        if !is_copied && let Some(client_pool) = client_pool {
+        if !is_in_client_pool && let Some(client_pool) = client_pool {
             // The client's pool was full or fragmented. The reader thread must not block, so wait
             // for a buffer here instead.
             let buffer = acquire_with_timeout(client_pool.lease(chunk.data.len())).await?;
-            chunk.move_into(buffer);
+            chunk.move_to_buffer(buffer);
         }
         Ok(chunk)
     }
@@ -330,20 +330,20 @@ fn extract_chunk(
     chunk_range: Range<usize>,
     digest_kind: DigestKind,
 ) -> Option<VerifiedChunk> {
-    let start = blocks.range.start + chunk_range.start % CRC_BLOCK_BYTES;
+    let start = blocks.buffer_range.start + chunk_range.start % CRC_BLOCK_BYTES;
     let data = blocks
-        .memory
+        .buffer
         .freeze()
         .slice(start..start + chunk_range.len())?;
-    let digest = match digest_kind {
+    let chunk_digest = match digest_kind {
         DigestKind::Blake3 => *blake3::hash(&data).as_bytes(),
-        DigestKind::Crc64 if data.len() == blocks.range.len() => {
+        DigestKind::Crc64 if data.len() == blocks.buffer_range.len() => {
             let block_indexes =
                 chunk_range.start / CRC_BLOCK_BYTES..chunk_range.end.div_ceil(CRC_BLOCK_BYTES);
-            let block_sums = blocks.checksums.block_sums.get(block_indexes)?;
-            crc64_digest(crc64_of_blocks(block_sums, data.len())?)
+            let block_crcs = blocks.checksums.block_sums.get(block_indexes)?;
+            crc64_digest(crc64_of_blocks(block_crcs, data.len())?)
         }
         DigestKind::Crc64 => crc64_digest(crc64(&data)),
     };
-    Some(VerifiedChunk { data, digest })
+    Some(VerifiedChunk { data, chunk_digest })
 }

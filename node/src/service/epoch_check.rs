@@ -28,7 +28,7 @@
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tenfour_placement::{ClusterMap, DiskState, NodeState, diff};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, moves_between};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId};
 
@@ -55,11 +55,18 @@ impl EpochCheck {
     }
 
     /// Checks whether a sender whose map is at `sender_epoch` may store a shard on the disk.
-    pub(super) fn check_store(&self, disk: DiskId, sender_epoch: Epoch) -> Result<(), ShardError> {
+    pub(super) fn check_store(
+        &self,
+        disk_id: DiskId,
+        sender_epoch: Epoch,
+    ) -> Result<(), ShardError> {
         let latest_map = self.latest_map.read();
-        match latest_map.is_stale_sender(disk, sender_epoch) {
+        match latest_map.is_stale_sender(disk_id, sender_epoch) {
             true => Err(ShardError::StaleEpoch),
-            false if latest_map.is_out(self.node_id, disk) || latest_map.map.is_lost(disk) => {
+            false
+                if latest_map.is_marked_out(self.node_id, disk_id)
+                    || latest_map.map.is_lost(disk_id) =>
+            {
                 Err(ShardError::DiskOutOfService)
             }
             false => Ok(()),
@@ -67,21 +74,21 @@ impl EpochCheck {
     }
 
     /// Returns whether the disk may serve reads.
-    pub(super) fn can_serve_reads(&self, disk: DiskId) -> bool {
-        !self.latest_map.read().is_out(self.node_id, disk)
+    pub(super) fn can_serve_reads(&self, disk_id: DiskId) -> bool {
+        !self.latest_map.read().is_marked_out(self.node_id, disk_id)
     }
 
     /// Replaces `error` with `StaleEpoch` if the sender's outdated map may have caused it.
     pub(super) fn to_stale_epoch_if_outdated(
         &self,
         error: ShardError,
-        disk: DiskId,
+        disk_id: DiskId,
         sender_epoch: Epoch,
     ) -> ShardError {
         let latest_map = self.latest_map.read();
         let is_stale = match error {
             ShardError::UnknownDisk => sender_epoch < latest_map.map.epoch,
-            ShardError::NotFound => latest_map.is_stale_sender(disk, sender_epoch),
+            ShardError::NotFound => latest_map.is_stale_sender(disk_id, sender_epoch),
             _ => false,
         };
         if is_stale {
@@ -96,7 +103,7 @@ impl EpochCheck {
     }
 
     /// Replaces the known map if `map` is newer.
-    pub(crate) fn set_map(&self, map: &Arc<ClusterMap>) {
+    pub(crate) fn set_map_if_newer(&self, map: &Arc<ClusterMap>) {
         if map.epoch <= self.epoch() {
             return;
         }
@@ -104,8 +111,8 @@ impl EpochCheck {
         if map.epoch <= latest_map.map.epoch {
             return;
         }
-        for disk in self.disks_losing_slots(&latest_map.map, map) {
-            latest_map.slot_loss_epochs.insert(disk, map.epoch);
+        for disk_id in self.disks_losing_slots(&latest_map.map, map) {
+            latest_map.slot_loss_epochs.insert(disk_id, map.epoch);
         }
         latest_map.map = Arc::clone(map);
     }
@@ -116,8 +123,8 @@ impl EpochCheck {
     /// After a restart, `old_map` is empty. The result is then every local disk from which a slot
     /// is still moving.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
-        let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node_id);
-        let mut disks: Vec<DiskId> = match old_map.epoch {
+        let is_local = |disk_id: &DiskId| new_map.node_of(*disk_id) == Some(self.node_id);
+        let mut disk_ids: Vec<DiskId> = match old_map.epoch {
             Epoch(0) => {
                 let slots = new_map
                     .groups
@@ -125,7 +132,7 @@ impl EpochCheck {
                     .flat_map(|placement_group| &placement_group.slots);
                 slots.flat_map(|slot| &slot.sources).copied().collect()
             }
-            _ => diff(&old_map.groups, &new_map.groups)
+            _ => moves_between(&old_map.groups, &new_map.groups)
                 .into_iter()
                 .map(|slot_move| slot_move.from)
                 .collect(),
@@ -135,30 +142,30 @@ impl EpochCheck {
                 .get(disk_id)
                 .is_some_and(|disk| disk.state == DiskState::Up)
         };
-        disks.extend(new_map.disks.keys().filter(|disk_id| {
+        disk_ids.extend(new_map.disks.keys().filter(|disk_id| {
             accepts_new_shards(old_map, disk_id) && !accepts_new_shards(new_map, disk_id)
         }));
-        disks.retain(is_local);
-        disks
+        disk_ids.retain(is_local);
+        disk_ids
     }
 }
 
 impl LatestMap {
-    fn is_stale_sender(&self, disk: DiskId, sender_epoch: Epoch) -> bool {
+    fn is_stale_sender(&self, disk_id: DiskId, sender_epoch: Epoch) -> bool {
         self.slot_loss_epochs
-            .get(&disk)
+            .get(&disk_id)
             .is_some_and(|loss_epoch| sender_epoch < *loss_epoch)
     }
 
-    fn is_out(&self, node: NodeId, disk: DiskId) -> bool {
+    fn is_marked_out(&self, node_id: NodeId, disk_id: DiskId) -> bool {
         self.map
             .disks
-            .get(&disk)
+            .get(&disk_id)
             .is_some_and(|disk| disk.state == DiskState::Out)
             || self
                 .map
                 .nodes
-                .get(&node)
+                .get(&node_id)
                 .is_some_and(|node| node.state == NodeState::Out)
     }
 }
@@ -205,13 +212,13 @@ mod tests {
     ) {
         modify_map(map);
         map.epoch.0 += 1;
-        epoch_check.set_map(&Arc::new(map.clone()));
+        epoch_check.set_map_if_newer(&Arc::new(map.clone()));
     }
 
     #[test]
     fn only_a_moved_slot_makes_older_sender_stale() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), build_map(14));
-        epoch_check.set_map(&Arc::new(map.clone()));
+        epoch_check.set_map_if_newer(&Arc::new(map.clone()));
         assert_eq!(
             epoch_check.check_store(LOCAL_DISK, Epoch(1)),
             Ok(()),
@@ -266,11 +273,11 @@ mod tests {
             epoch_check.to_stale_epoch_if_outdated(ShardError::Damaged, LOCAL_DISK, Epoch(1)),
             ShardError::Damaged
         );
-        epoch_check.set_map(&Arc::new(build_map(3)));
+        epoch_check.set_map_if_newer(&Arc::new(build_map(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
         // After a restart, the check finds the moved slots in the map itself.
         let restarted_check = EpochCheck::new(NodeId(1));
-        restarted_check.set_map(&Arc::new(map));
+        restarted_check.set_map_if_newer(&Arc::new(map));
         assert_eq!(
             restarted_check.check_store(LOCAL_DISK, Epoch(7)),
             Err(ShardError::StaleEpoch)
@@ -280,7 +287,7 @@ mod tests {
     #[test]
     fn disk_marked_out_serves_no_requests() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), build_map(14));
-        epoch_check.set_map(&Arc::new(map.clone()));
+        epoch_check.set_map_if_newer(&Arc::new(map.clone()));
         assert!(epoch_check.can_serve_reads(LOCAL_DISK));
         advance_epoch(&epoch_check, &mut map, |map| {
             map.disks.get_mut(&LOCAL_DISK).unwrap().state = DiskState::Out;

@@ -10,7 +10,7 @@ use super::clients::DirectReadClients;
 use super::session::{PeerSession, wait_for_stop};
 use super::staging::{STAGING_BYTES_MIN, StagingMemory};
 use crate::StartError;
-use crate::config::{CLIENT_BYTES_MIN, NodeConfig, REPAIR_BYTES_MIN};
+use crate::config::{DIRECT_READ_BYTES_MIN, NodeConfig, REPAIR_BYTES_MIN};
 use std::sync::Arc;
 use tenfour_rdma::{
     AcceptError, Domain, DomainConfig, Endpoint, IncomingConnection, Listener, MESSAGE_BYTES_MAX,
@@ -45,8 +45,8 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
             "the staging memory must be at least 16 MiB",
         ));
     }
-    if config.client_bytes < CLIENT_BYTES_MIN
-        || (1..CLIENT_BYTES_MIN).contains(&config.client_dc_bytes)
+    if config.client_bytes < DIRECT_READ_BYTES_MIN
+        || (1..DIRECT_READ_BYTES_MIN).contains(&config.client_dc_bytes)
     {
         return Err(StartError::Config(
             "the memory for direct reads to clients must be at least 16 MiB",
@@ -78,13 +78,13 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
 /// Returns the maximum size of the `Slots` message, which tells a newly connected peer the
 /// addresses of its `slot_count` staging slots.
 fn slots_message_bytes(slot_count: u16) -> usize {
-    let largest_remote = Remote {
+    let longest_encoded_slot = Remote {
         address: u64::MAX,
         bytes: u32::MAX,
         key: u64::MAX,
     };
     FromNode::Slots {
-        slots: vec![largest_remote; usize::from(slot_count)],
+        slots: vec![longest_encoded_slot; usize::from(slot_count)],
         epoch: Epoch(u64::MAX),
     }
     .to_bytes()
@@ -93,22 +93,26 @@ fn slots_message_bytes(slot_count: u16) -> usize {
 
 /// The node's listeners and the tasks that serve their connections. Covers both the shard service
 /// and direct reads by clients.
-pub(crate) struct Listeners {
+pub(crate) struct NodeListeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
     stop_sender: watch::Sender<bool>,
 }
 
-impl Listeners {
+impl NodeListeners {
     pub(crate) async fn start(
         config: &NodeConfig,
         node_state: &Arc<SharedNodeState>,
     ) -> Result<Self, StartError> {
-        let name = format!("node-{}", config.node.0);
-        let key = config.cluster_key.clone();
+        let domain_name = format!("node-{}", config.node.0);
+        let cluster_key = config.cluster_key.clone();
         let (providers, optional_providers) = all_and_optional_providers(&config.fabric);
-        let mut domain_config =
-            DomainConfig::with_providers(providers, &name, key, config.staging_bytes);
+        let mut domain_config = DomainConfig::with_providers(
+            providers,
+            &domain_name,
+            cluster_key,
+            config.staging_bytes,
+        );
         domain_config.tunables = config.tunables.clone();
         let staging = StagingMemory::new(Domain::open_with_fallback(
             domain_config,
@@ -210,14 +214,16 @@ async fn serve_peer(
     mut stop_receiver: watch::Receiver<bool>,
 ) {
     let hello = match Hello::from_bytes(incoming.private_data()) {
-        Ok(hello) if hello.cluster == node_state.cluster && hello.accepts_any_node() => Hello {
-            node: node_state.node,
+        Ok(hello) if hello.cluster == node_state.cluster_id && hello.accepts_any_node() => Hello {
+            node: node_state.node_id,
             ..hello
         },
         Ok(_) if node_state.backups_only => return incoming.reject().await,
-        Ok(hello) if (hello.cluster, hello.node) == (node_state.cluster, node_state.node) => hello,
+        Ok(hello) if (hello.cluster, hello.node) == (node_state.cluster_id, node_state.node_id) => {
+            hello
+        }
         Ok(hello) => {
-            let local_identity = (node_state.cluster, node_state.node);
+            let local_identity = (node_state.cluster_id, node_state.node_id);
             tracing::warn!(
                 ?hello,
                 local = ?local_identity,
@@ -277,7 +283,7 @@ mod tests {
         let open_domain = |name, bytes| {
             Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), bytes)).unwrap()
         };
-        let (staging, client) = (
+        let (staging, client_domain) = (
             StagingMemory::new(open_domain("node", STAGING_BYTES_MIN)),
             open_domain("client", 1 << 20),
         );
@@ -312,18 +318,18 @@ mod tests {
                 private_data: hello.to_bytes(),
                 timeout: Duration::from_secs(30),
             };
-            let connection = client.connect(&endpoint, options).await.unwrap();
+            let connection = client_domain.connect(&endpoint, options).await.unwrap();
             // Wait a little. If the node wrongly did not wait for memory, it would now send an
             // empty list of slots.
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(leased_buffers);
-            let received = connection.recv().await;
+            let receive_result = connection.recv().await;
             stop_sender.send_replace(true);
-            received
+            receive_result
         };
-        let ((), received) = tokio::join!(server_future, client_future);
-        let Ok(Received::Message(message)) = received else {
-            panic!("{received:?}")
+        let ((), receive_result) = tokio::join!(server_future, client_future);
+        let Ok(Received::Message(message)) = receive_result else {
+            panic!("{receive_result:?}")
         };
         let response = FromNode::from_bytes(&message).unwrap();
         assert!(

@@ -19,7 +19,7 @@ mod responses;
 mod session;
 mod staging;
 
-pub(crate) use listen::Listeners;
+pub(crate) use listen::NodeListeners;
 pub(crate) use listen::validate_config;
 pub use staging::STAGING_BYTES_MIN;
 
@@ -52,8 +52,8 @@ pub(crate) struct SharedNodeState {
     topology: RwLock<Option<Arc<Topology>>>,
     /// The state for direct reads to clients. Set before the shard service accepts connections.
     direct_read_clients: OnceLock<Arc<DirectReadClients>>,
-    cluster: ClusterId,
-    node: NodeId,
+    cluster_id: ClusterId,
+    node_id: NodeId,
     slots_per_peer: u16,
     /// Whether the node serves only the shards of metadata backups. Set during a metadata restore.
     backups_only: bool,
@@ -71,8 +71,8 @@ impl SharedNodeState {
         });
         let placeholder_statuses = placeholder_statuses.collect();
         let NodeConfig {
-            cluster,
-            node,
+            cluster: cluster_id,
+            node: node_id,
             slots_per_peer,
             backups_only,
             ..
@@ -89,12 +89,12 @@ impl SharedNodeState {
             open_disks,
             placeholder_statuses,
             unopened_disk_states,
-            epoch_check: EpochCheck::new(node),
+            epoch_check: EpochCheck::new(node_id),
             reconstructor: RwLock::default(),
             topology: RwLock::default(),
             direct_read_clients: OnceLock::new(),
-            cluster,
-            node,
+            cluster_id,
+            node_id,
             slots_per_peer,
             backups_only,
         }

@@ -14,24 +14,24 @@ pub(super) enum StorageResponse {
         outcome: StoreOutcome<Buffer>,
     },
     Fetched {
-        fetch: FetchRequest,
+        request: FetchRequest,
         result: Result<FetchReply, ShardError>,
     },
     /// All reads of a `FetchMany` have finished.
     FetchedMany {
         request_id: u32,
-        destination: Remote,
-        memory: Buffer,
+        peer_memory: Remote,
+        read_buffer: Buffer,
         results: Vec<Result<ShardChecksums, ShardError>>,
     },
     Reconstructed {
         request_id: u32,
-        destination: Remote,
+        peer_memory: Remote,
         result: Result<FetchedBlocks<Buffer>, ShardError>,
     },
     Verified {
         request_id: u32,
-        position: usize,
+        index_in_request: usize,
         result: Result<(), ShardError>,
     },
     ListedCopies {
@@ -47,21 +47,24 @@ pub(super) enum StorageResponse {
 #[derive(Clone)]
 pub(super) struct FetchReply {
     shard_data: Frozen,
-    destination: Remote,
+    peer_memory: Remote,
     message: Bytes,
 }
 
 impl FetchReply {
     pub(super) fn new(
         request_id: u32,
-        destination: Remote,
+        peer_memory: Remote,
         fetched_blocks: FetchedBlocks<Buffer>,
     ) -> Result<Self, ShardError> {
-        let shard_data = fetched_blocks.memory.freeze().slice(fetched_blocks.range);
+        let shard_data = fetched_blocks
+            .buffer
+            .freeze()
+            .slice(fetched_blocks.buffer_range);
         let result = Ok(fetched_blocks.checksums);
         Ok(Self {
             shard_data: shard_data.ok_or(ShardError::DiskIo)?,
-            destination,
+            peer_memory,
             message: FromNode::Fetched { request_id, result }.to_bytes().into(),
         })
     }
@@ -72,7 +75,7 @@ impl FetchReply {
         connection: &Connection,
     ) -> Result<Completion<()>, OperationError> {
         connection
-            .post_write_then_send(self.shard_data, self.destination, self.message)
+            .post_write_then_send(self.shard_data, self.peer_memory, self.message)
             .await
     }
 }
@@ -115,7 +118,7 @@ pub(super) struct FetchRequest {
     pub(super) shard: ShardRef,
     pub(super) offset: u32,
     pub(super) bytes: u32,
-    pub(super) destination: Remote,
+    pub(super) peer_memory: Remote,
     /// The epoch of the requesting peer's cluster map, if the request includes one.
     pub(super) epoch: Option<Epoch>,
     /// Set if the peer verifies the block checksums itself.

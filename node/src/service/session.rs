@@ -83,9 +83,9 @@ pub(super) struct PeerSession {
     /// Number of fetches that have a buffer and are not finished. Shared with the reader threads,
     /// which complete most fetches themselves.
     fetches_in_flight: Arc<AtomicUsize>,
-    listings_in_flight: usize,
+    list_requests_in_flight: usize,
     pending_verify_requests: HashMap<u32, PendingVerify>,
-    deliveries: Arc<GatewayDeliveries>,
+    direct_read_deliveries: Arc<GatewayDeliveries>,
     /// Whether the peer is another node that reads for repair. Such reads have lower priority than
     /// client reads.
     is_background_peer: bool,
@@ -117,7 +117,7 @@ impl PeerSession {
         // slot, a fetch, a list request or a shard being verified, and each of those has a limit.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
-            deliveries: GatewayDeliveries::new(node_state.clone(), connection.clone()),
+            direct_read_deliveries: GatewayDeliveries::new(node_state.clone(), connection.clone()),
             node_state,
             pool: connection.pool().clone(),
             connection,
@@ -128,7 +128,7 @@ impl PeerSession {
             waiting_fetches: VecDeque::new(),
             pending_buffer_lease: None,
             fetches_in_flight: Arc::default(),
-            listings_in_flight: 0,
+            list_requests_in_flight: 0,
             pending_verify_requests: HashMap::new(),
             is_background_peer,
         }
@@ -179,7 +179,7 @@ impl PeerSession {
                     }
                 }
                 received = connection.recv() => match received? {
-                    Received::Immediate { value, bytes } => self.on_record(value, bytes).await?,
+                    Received::Immediate { value, bytes } => self.on_record_written(value, bytes).await?,
                     Received::Message(message) => self.on_message(&message).await?,
                 },
                 memory = wait_for_buffer_lease(&mut self.pending_buffer_lease) => self.on_buffer_leased(memory).await?,
@@ -200,7 +200,7 @@ impl PeerSession {
             .flatten()
             .map(Grant::remote)
             .collect();
-        self.send(&FromNode::Slots {
+        self.send_message(&FromNode::Slots {
             slots,
             epoch: self.node_state.epoch_check.epoch(),
         })
@@ -223,8 +223,12 @@ impl PeerSession {
     /// write access, verifies the record and passes it to the disk.
     ///
     /// The peer sends the slot's index as the immediate value of its RDMA WRITE.
-    async fn on_record(&mut self, immediate: u32, written_bytes: u32) -> Result<(), SessionError> {
-        let slot_index = u16::try_from(immediate)
+    async fn on_record_written(
+        &mut self,
+        immediate_value: u32,
+        written_bytes: u32,
+    ) -> Result<(), SessionError> {
+        let slot_index = u16::try_from(immediate_value)
             .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;
         let grant = self
             .staging_slot_grants
@@ -277,31 +281,32 @@ impl PeerSession {
         match response {
             StorageResponse::Stored {
                 staging_slot_index: slot_index,
-                outcome: StoreOutcome { memory, result },
-            } => self.on_stored(slot_index, memory, result).await,
-            StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
+                outcome: StoreOutcome { buffer, result },
+            } => self.on_stored(slot_index, buffer, result).await,
+            StorageResponse::Fetched { request, result } => self.on_fetched(request, result).await,
             StorageResponse::FetchedMany {
                 request_id,
-                destination,
-                memory,
+                peer_memory,
+                read_buffer,
                 results,
             } => {
-                self.on_fetched_many(request_id, destination, memory, results)
+                self.on_fetched_many(request_id, peer_memory, read_buffer, results)
                     .await
             }
             StorageResponse::Reconstructed {
                 request_id,
-                destination,
+                peer_memory,
                 result,
-            } => self.on_reconstructed(request_id, destination, result).await,
+            } => self.on_reconstructed(request_id, peer_memory, result).await,
             StorageResponse::Verified {
                 request_id,
-                position,
+                index_in_request,
                 result,
-            } => self.on_verified(request_id, position, result).await,
+            } => self.on_verified(request_id, index_in_request, result).await,
             StorageResponse::ListedCopies { request_id, result } => {
-                self.listings_in_flight = self.listings_in_flight.saturating_sub(1);
-                self.send(&FromNode::Copies { request_id, result }).await
+                self.list_requests_in_flight = self.list_requests_in_flight.saturating_sub(1);
+                self.send_message(&FromNode::Copies { request_id, result })
+                    .await
             }
             StorageResponse::JobDropped => Err(SessionError::JobDropped),
         }
@@ -319,14 +324,14 @@ impl PeerSession {
         result: Result<Durable, ShardError>,
     ) -> Result<(), SessionError> {
         let grant = self.grant_slot(slot_buffer)?;
-        let next_remote = grant.remote();
+        let next_grant = grant.remote();
         if let Some(entry) = self.staging_slot_grants.get_mut(usize::from(slot_index)) {
             *entry = Some(grant);
         }
-        self.send(&FromNode::Stored {
+        self.send_message(&FromNode::Stored {
             slot_index,
             result: result.map(|_durable: Durable| ()),
-            next_grant: next_remote,
+            next_grant,
         })
         .await
     }
@@ -336,19 +341,19 @@ impl PeerSession {
             .map_err(|_| SessionError::Protocol("malformed message"))?
         {
             ToNode::Fetch {
-                request_id: request,
+                request_id,
                 shard,
                 offset,
                 bytes,
-                destination,
+                destination: peer_memory,
             } => {
                 let (epoch, skip_verification) = (None, false);
                 self.start_or_queue_fetch(FetchRequest {
-                    request_id: request,
+                    request_id,
                     shard,
                     offset,
                     bytes,
-                    destination,
+                    peer_memory,
                     epoch,
                     skip_verification,
                 })
@@ -356,7 +361,7 @@ impl PeerSession {
             }
             ToNode::FetchAtEpoch {
                 epoch,
-                request_id: request,
+                request_id,
                 shard,
                 offset,
                 bytes,
@@ -364,11 +369,11 @@ impl PeerSession {
             } => {
                 let (epoch, skip_verification) = (Some(epoch), false);
                 self.start_or_queue_fetch(FetchRequest {
-                    request_id: request,
+                    request_id,
                     shard,
                     offset,
                     bytes,
-                    destination,
+                    peer_memory: destination,
                     epoch,
                     skip_verification,
                 })
@@ -376,7 +381,7 @@ impl PeerSession {
             }
             ToNode::FetchUnverified {
                 epoch,
-                request_id: request,
+                request_id,
                 shard,
                 offset,
                 bytes,
@@ -384,77 +389,74 @@ impl PeerSession {
             } => {
                 let (epoch, skip_verification) = (Some(epoch), true);
                 self.start_or_queue_fetch(FetchRequest {
-                    request_id: request,
+                    request_id,
                     shard,
                     offset,
                     bytes,
-                    destination,
+                    peer_memory: destination,
                     epoch,
                     skip_verification,
                 })
                 .await
             }
             ToNode::Reconstruct {
-                request_id: request,
-                row,
+                request_id,
+                stripe_row,
                 index,
                 destination,
             } => {
-                self.reconstruct_for_peer(request, *row, index, destination)
+                self.reconstruct_for_peer(request_id, *stripe_row, index, destination)
                     .await
             }
             ToNode::FetchMany {
-                request_id: request,
+                request_id,
                 ranges,
                 destination,
-            } => self.fetch_many(request, &ranges, destination).await,
-            ToNode::ClientAccess {
-                request_id: request,
             } => {
+                self.start_fetch_many(request_id, &ranges, destination)
+                    .await
+            }
+            ToNode::DirectReadSupport { request_id } => {
                 let clients = self.node_state.direct_read_clients.get();
-                let access = clients
+                let direct_read_support = clients
                     .map(|clients| clients.advertised_support.clone())
                     .unwrap_or_default();
-                self.send(&FromNode::ClientAccess {
-                    request_id: request,
-                    access,
+                self.send_message(&FromNode::DirectReadSupport {
+                    request_id,
+                    support: direct_read_support,
                 })
                 .await
             }
             ToNode::Deliver {
-                request_id: request,
+                request_id,
                 delivery,
             } => {
-                self.deliveries.start(request, delivery).await;
-                Ok(())
-            }
-            ToNode::StartWrite {
-                request_id: request,
-                deliver_request_id,
-            } => {
-                self.deliveries
-                    .start_write(request, deliver_request_id)
+                self.direct_read_deliveries
+                    .spawn_delivery(request_id, delivery)
                     .await;
                 Ok(())
             }
-            ToNode::Verify {
-                request_id: request,
-                shards,
-            } => self.start_verify_request(request, &shards).await,
-            ToNode::Status {
-                request_id: request,
+            ToNode::StartWrite {
+                request_id,
+                deliver_request_id,
             } => {
+                self.direct_read_deliveries
+                    .start_write(request_id, deliver_request_id)
+                    .await;
+                Ok(())
+            }
+            ToNode::Verify { request_id, shards } => {
+                self.start_verify_request(request_id, &shards).await
+            }
+            ToNode::Status { request_id } => {
                 let disk_statuses = self.node_state.disk_statuses();
-                self.send(&FromNode::Status {
-                    request_id: request,
+                self.send_message(&FromNode::Status {
+                    request_id,
                     disks: disk_statuses,
                 })
                 .await
             }
-            ToNode::Topology {
-                request_id: request,
-                offset,
-            } => {
+            ToNode::Topology { request_id, offset } => {
                 let topology_bytes = self
                     .node_state
                     .topology()
@@ -465,29 +467,32 @@ impl PeerSession {
                     .skip(offset as usize)
                     .take(TOPOLOGY_CHUNK_BYTES)
                     .collect();
-                self.send(&FromNode::Topology {
-                    request_id: request,
-                    chunk,
-                })
-                .await
+                self.send_message(&FromNode::Topology { request_id, chunk })
+                    .await
             }
             ToNode::ListCopies {
-                request_id: request,
-                disk: disk_id,
+                request_id,
+                disk,
                 after,
                 limit,
             } => {
-                let error = match self.node_state.disk(disk_id) {
-                    Some(store) if self.listings_in_flight < PENDING_PAGES_MAX => {
-                        self.listings_in_flight += 1;
-                        spawn_list_page(store, after, limit, request, self.new_pending_response());
+                let error = match self.node_state.disk(disk) {
+                    Some(store) if self.list_requests_in_flight < PENDING_PAGES_MAX => {
+                        self.list_requests_in_flight += 1;
+                        spawn_list_page(
+                            store,
+                            after,
+                            limit,
+                            request_id,
+                            self.new_pending_response(),
+                        );
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
-                    None => self.node_state.unopened_disk_error(disk_id),
+                    None => self.node_state.unopened_disk_error(disk),
                 };
-                self.send(&FromNode::Copies {
-                    request_id: request,
+                self.send_message(&FromNode::Copies {
+                    request_id,
                     result: Err(error),
                 })
                 .await
@@ -496,8 +501,8 @@ impl PeerSession {
     }
 
     async fn start_or_queue_fetch(&mut self, fetch: FetchRequest) -> Result<(), SessionError> {
-        let rejection =
-            if fetch.destination.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
+        let rejection_error =
+            if fetch.peer_memory.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
                 Some(ShardError::Malformed)
             } else if let Err(error) = self.node_state.disk_for_reading(&fetch.shard) {
                 Some(error)
@@ -508,7 +513,7 @@ impl PeerSession {
             } else {
                 None
             };
-        if let Some(error) = rejection {
+        if let Some(error) = rejection_error {
             return self.reject_fetch(&fetch, error).await;
         }
         let buffer = if self.waiting_fetches.is_empty() {
@@ -547,45 +552,46 @@ impl PeerSession {
         };
         self.lease_buffer_for_next_fetch();
         match lease_result {
-            Ok(memory) => {
-                self.start_read(fetch, memory);
+            Ok(buffer) => {
+                self.start_read(fetch, buffer);
                 Ok(())
             }
             Err(_) => self.reject_fetch(&fetch, ShardError::Overloaded).await,
         }
     }
 
-    fn start_read(&mut self, fetch: FetchRequest, buffer: Buffer) {
-        let Some(store) = self.node_state.disk(fetch.shard.disk) else {
+    fn start_read(&mut self, request: FetchRequest, buffer: Buffer) {
+        let Some(store) = self.node_state.disk(request.shard.disk) else {
             return;
         };
         let pending_response = self.new_pending_response();
         let range = FetchRange {
-            key: ShardKey::from(&fetch.shard),
-            offset: fetch.offset,
-            bytes: fetch.bytes,
+            key: ShardKey::from(&request.shard),
+            offset: request.offset,
+            bytes: request.bytes,
         };
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
-        let (connection, in_flight) = (self.connection.clone(), self.fetches_in_flight.clone());
+        let (connection, fetches_in_flight) =
+            (self.connection.clone(), self.fetches_in_flight.clone());
         let can_reader_thread_post =
-            connection.provider() != Provider::Tcp || fetch.bytes <= READER_THREAD_TCP_BYTES_MAX;
+            connection.provider() != Provider::Tcp || request.bytes <= READER_THREAD_TCP_BYTES_MAX;
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
-            let result = result
-                .map_err(|(_, error)| error)
-                .and_then(|fetched| FetchReply::new(fetch.request_id, fetch.destination, fetched));
+            let result = result.map_err(|(_, error)| error).and_then(|fetched| {
+                FetchReply::new(request.request_id, request.peer_memory, fetched)
+            });
             // Sending from the reader thread avoids waking the session's task. If the send queue is
             // full or the connection has failed, pass the result to that task instead.
             if can_reader_thread_post
                 && let Ok(reply) = &result
                 && let Some(Ok(_)) = reply.clone().post(&connection).now_or_never()
             {
-                in_flight.fetch_sub(1, Ordering::Relaxed);
+                fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
                 return pending_response.dismiss();
             }
-            pending_response.send(StorageResponse::Fetched { fetch, result });
+            pending_response.send(StorageResponse::Fetched { request, result });
         };
         let options = ReadOptions {
-            skip_verification: fetch.skip_verification,
+            skip_verification: request.skip_verification,
             is_background: self.is_background_peer,
         };
         store.fetch_with_options(options, range, buffer, Box::new(on_done));
@@ -607,14 +613,15 @@ impl PeerSession {
     async fn send_shard(
         &mut self,
         request_id: u32,
-        destination: Remote,
-        fetched: FetchedBlocks<Buffer>,
+        peer_memory: Remote,
+        fetched_blocks: FetchedBlocks<Buffer>,
     ) -> Result<(), SessionError> {
-        match FetchReply::new(request_id, destination, fetched) {
+        match FetchReply::new(request_id, peer_memory, fetched_blocks) {
             Ok(reply) => self.post_fetch_reply(reply).await,
             Err(error) => {
                 let result = Err(error);
-                self.send(&FromNode::Fetched { request_id, result }).await
+                self.send_message(&FromNode::Fetched { request_id, result })
+                    .await
             }
         }
     }
@@ -629,13 +636,13 @@ impl PeerSession {
         fetch: &FetchRequest,
         error: ShardError,
     ) -> Result<(), SessionError> {
-        let refine_error = |epoch| {
+        let check_for_stale_epoch = |epoch| {
             self.node_state
                 .epoch_check
                 .to_stale_epoch_if_outdated(error, fetch.shard.disk, epoch)
         };
-        let result = Err(fetch.epoch.map_or(error, refine_error));
-        self.send(&FromNode::Fetched {
+        let result = Err(fetch.epoch.map_or(error, check_for_stale_epoch));
+        self.send_message(&FromNode::Fetched {
             request_id: fetch.request_id,
             result,
         })
@@ -657,7 +664,7 @@ impl PeerSession {
         if shards.is_empty() || self.pending_verify_requests.len() >= VERIFY_REQUESTS_MAX {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
             return self
-                .send(&FromNode::Verified {
+                .send_message(&FromNode::Verified {
                     request_id,
                     results,
                 })
@@ -671,7 +678,7 @@ impl PeerSession {
                 remaining_count: shards.len(),
             },
         );
-        for (position, shard) in shards.iter().enumerate() {
+        for (index_in_request, shard) in shards.iter().enumerate() {
             let pending_response = self.new_pending_response();
             let ShardRef {
                 stripe,
@@ -691,7 +698,7 @@ impl PeerSession {
                 }
                 pending_response.send(StorageResponse::Verified {
                     request_id,
-                    position,
+                    index_in_request,
                     result,
                 });
             };
@@ -706,13 +713,13 @@ impl PeerSession {
     async fn on_verified(
         &mut self,
         request_id: u32,
-        position: usize,
+        index_in_request: usize,
         result: Result<(), ShardError>,
     ) -> Result<(), SessionError> {
         let Some(pending_verify) = self.pending_verify_requests.get_mut(&request_id) else {
             return Ok(());
         };
-        if let Some(entry) = pending_verify.results.get_mut(position) {
+        if let Some(entry) = pending_verify.results.get_mut(index_in_request) {
             *entry = result;
         }
         pending_verify.remaining_count -= 1;
@@ -724,14 +731,14 @@ impl PeerSession {
             .remove(&request_id)
             .map(|pending_verify| pending_verify.results)
             .unwrap_or_default();
-        self.send(&FromNode::Verified {
+        self.send_message(&FromNode::Verified {
             request_id,
             results,
         })
         .await
     }
 
-    async fn send(&mut self, message: &FromNode) -> Result<(), SessionError> {
+    async fn send_message(&mut self, message: &FromNode) -> Result<(), SessionError> {
         // The completion is not awaited: a failure closes the connection, which ends the session.
         self.connection
             .post_send(Bytes::from(message.to_bytes()))

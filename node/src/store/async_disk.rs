@@ -26,13 +26,13 @@ impl<M: RecordMemory> DiskStore<M> {
         operation: impl Future<Output = Result<T, ShardError>>,
     ) -> Result<T, ShardError> {
         let mut operation = pin!(operation);
-        while u128::from(self.view.health().timers.oldest_operation_age_ms())
+        while u128::from(self.shared_state.health().timers.oldest_operation_age_ms())
             < stall_timeout.as_millis()
         {
-            if let Ok(response) =
+            if let Ok(result) =
                 timeout(stall_timeout / STALL_CHECKS_PER_TIMEOUT, operation.as_mut()).await
             {
-                return response;
+                return result;
             }
         }
         Err(ShardError::Overloaded)

@@ -25,7 +25,7 @@ use super::index::IndexRow;
 use super::queue::JobQueue;
 use super::record::{RecordMemory, ShardKey, TOMBSTONES_PER_RECORD_MAX, Tombstone, VerifiedRecord};
 use super::release::TRUNCATE_DELAY;
-use super::scan::{Entry, SegmentScanner};
+use super::scan::{RecordContent, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use super::shared::SharedDiskState;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one_range};
@@ -71,7 +71,7 @@ struct IncompleteAttempt {
 /// The contents of a segment that must be appended again.
 #[derive(Default)]
 struct LiveContents {
-    records: Vec<(ShardKey, IndexRow)>,
+    record_locations: Vec<(ShardKey, IndexRow)>,
     tombstones: Vec<Tombstone>,
 }
 
@@ -86,7 +86,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         append_queue: Arc<JobQueue<AppendJob<M>>>,
     ) -> std::io::Result<Self> {
         Ok(Self {
-            engine: shared.disk.engine()?,
+            engine: shared.disk.new_engine()?,
             shared,
             append_queue,
             incomplete_attempts: HashMap::new(),
@@ -155,7 +155,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
         self.incomplete_attempts
-            .retain(|generation, _| state.current_generation_ids.contains(generation));
+            .retain(|generation_id, _| state.current_generation_ids.contains(generation_id));
         let should_retry = |generation_id, live_record_count| {
             let is_retry_due = |attempt: &IncompleteAttempt| {
                 live_record_count < attempt.live_record_count
@@ -170,9 +170,9 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     fn compact_segment(&mut self, header: &SegmentHeader) -> Result<(), ShardError> {
         let LiveContents {
-            records,
+            record_locations,
             mut tombstones,
-        } = self.scan_segment(header)?;
+        } = self.find_live_contents(header)?;
         let usable_bytes = self.shared.space.segment_bytes - FIRST_RECORD_OFFSET;
         // If the needed tombstones alone would fill more than half a segment, skip compaction until
         // some become obsolete.
@@ -189,7 +189,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                         .contains(&tombstone.segment_generation_id)
                 }));
             }
-            let move_result = self.evacuate_segment(header, records, &mut tombstones);
+            let move_result = self.evacuate_segment(header, record_locations, &mut tombstones);
             tombstones.retain(|tombstone| !victim_tombstone_ids.contains(&tombstone_id(tombstone)));
             self.pending_tombstones = tombstones;
             move_result?;
@@ -246,7 +246,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 tombstones.clear();
             }
             tombstones.extend(old_copy_tombstones);
-            self.throttle(u64::from(batch_bytes));
+            self.sleep_for_rate_limit(u64::from(batch_bytes));
         }
         self.submit_moves(MoveBatch {
             records: Vec::new(),
@@ -266,8 +266,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// Scans a segment's record headers for live records and needed tombstones.
-    fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
-        let current_generations = self.shared.space.lock().current_generation_ids.clone();
+    fn find_live_contents(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
+        let current_generation_ids = self.shared.space.lock().current_generation_ids.clone();
         let (file, generation_id) = self
             .shared
             .open_segment(header.number)
@@ -291,26 +291,26 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         );
         while let Some(record) = scanner.next_record() {
             match record.content {
-                Entry::Shard(shard_header) => {
+                RecordContent::Shard(shard_header) => {
                     let key = ShardKey::from(&shard_header);
                     let row = self.shared.locate_if_present(&key)?;
                     let is_indexed_copy = |row: &IndexRow| {
-                        (row.segment, row.offset) == (header.number, record.offset)
+                        (row.segment_number, row.offset) == (header.number, record.offset)
                     };
                     live_contents
-                        .records
+                        .record_locations
                         .extend(row.filter(is_indexed_copy).map(|row| (key, row)));
                 }
-                Entry::Tombstones(tombstones) => {
+                RecordContent::Tombstones(tombstones) => {
                     let is_needed = |tombstone: &Tombstone| {
                         tombstone.segment_generation_id != header.generation_id
-                            && current_generations.contains(&tombstone.segment_generation_id)
+                            && current_generation_ids.contains(&tombstone.segment_generation_id)
                     };
                     live_contents
                         .tombstones
                         .extend(tombstones.into_iter().filter(is_needed));
                 }
-                Entry::Torn(_) => {}
+                RecordContent::Torn(_) => {}
             }
         }
         Ok(live_contents)
@@ -361,7 +361,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         receiver.recv().map_err(|_| ShardError::DiskOutOfService)?
     }
 
-    fn throttle(&self, moved_bytes: u64) {
+    fn sleep_for_rate_limit(&self, moved_bytes: u64) {
         let (bytes_per_second, mut state) = (
             self.shared
                 .space

@@ -11,7 +11,7 @@ use super::index::{CheckpointMarker, IndexRow, SegmentSummary};
 use super::record::{
     TOMBSTONES_PER_RECORD_MAX, VerifiedRecord, decode_tombstones, encode_tombstones,
 };
-use super::scan::{Entry, ScannedRecord, SegmentScanner};
+use super::scan::{RecordContent, ScannedRecord, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, parse_segment_number, segment_file_name};
 use super::superblock::Superblock;
 use crate::disk::{BLOCK_BYTES, Disk, FaultyDisk};
@@ -28,7 +28,7 @@ const SEGMENT_GENERATION_ID: u64 = 0x1122_3344_5566_7788;
 /// Input bytes per block of a scanned segment. The rest of each block is zero, so that a short
 /// input covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
-const BLOCKS_MAX: usize = 64;
+const SEGMENT_BLOCKS_MAX: usize = 64;
 
 /// Fuzzes the decoder of a single superblock copy, with the input unchanged and with a corrected
 /// checksum.
@@ -73,9 +73,9 @@ pub fn segment(bytes: &[u8]) -> bool {
 pub fn index(bytes: &[u8]) -> bool {
     let row = IndexRow::from_bytes(bytes);
     assert!(row.is_none_or(|row| IndexRow::from_bytes(&row.to_bytes()) == Some(row)));
-    let checkpoint = CheckpointMarker::from_bytes(bytes);
+    let checkpoint_marker = CheckpointMarker::from_bytes(bytes);
     assert!(
-        checkpoint.is_none_or(
+        checkpoint_marker.is_none_or(
             |decoded| CheckpointMarker::from_bytes(&decoded.to_bytes()) == Some(decoded)
         )
     );
@@ -83,7 +83,7 @@ pub fn index(bytes: &[u8]) -> bool {
     assert!(summary.as_ref().is_none_or(|summary| {
         SegmentSummary::from_bytes(5, &summary.to_bytes()).as_ref() == Some(summary)
     }));
-    row.is_some() | checkpoint.is_some() | summary.is_some()
+    row.is_some() | checkpoint_marker.is_some() | summary.is_some()
 }
 
 /// Fuzzes record verification, which is the first thing that a node does with a record from a peer.
@@ -104,8 +104,11 @@ pub fn record(bytes: &[u8]) -> bool {
                 );
                 bytes.len() > stamp_end
             }
-            Err((memory, _)) => {
-                assert_eq!(memory, bytes, "a rejected record must not be modified");
+            Err((returned_buffer, _)) => {
+                assert_eq!(
+                    returned_buffer, bytes,
+                    "a rejected record must not be modified"
+                );
                 false
             }
         }
@@ -131,7 +134,7 @@ fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
 pub fn scan(bytes: &[u8]) -> bool {
     let build_segment_contents = |digest_source: Option<DigestSource>| {
         let mut segment_contents = vec![0; FIRST_RECORD_OFFSET as usize];
-        for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(BLOCKS_MAX) {
+        for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(SEGMENT_BLOCKS_MAX) {
             let mut block = input.to_vec();
             block.resize(BLOCK_BYTES, 0);
             segment_contents.extend(digest_source.map_or(block.clone(), |digest_source| {
@@ -152,7 +155,7 @@ pub fn scan(bytes: &[u8]) -> bool {
         assert!(
             scan_and_check(&segment_contents, false)
                 .iter()
-                .all(|record| !matches!(record.content, Entry::Torn(_)))
+                .all(|record| !matches!(record.content, RecordContent::Torn(_)))
         );
         records.len()
     });
@@ -162,7 +165,7 @@ pub fn scan(bytes: &[u8]) -> bool {
 /// Scans a segment with these contents, checks the scanner's invariants, and returns the records.
 fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
-    let Ok(file_handle) = disk.create("segment") else {
+    let Ok(file) = disk.create("segment") else {
         return Vec::new();
     };
     disk.corrupt_file("segment", |bytes| bytes.extend_from_slice(segment_contents));
@@ -178,26 +181,20 @@ fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<Scanned
         segment_bytes,
         number: 5,
     };
-    let Ok(mut engine) = disk.engine() else {
+    let Ok(mut engine) = disk.new_engine() else {
         return Vec::new();
     };
-    let mut scanner = SegmentScanner::new(
-        &mut engine,
-        &file_handle,
-        file_bytes,
-        header,
-        0,
-        verify_payloads,
-    );
+    let mut scanner =
+        SegmentScanner::new(&mut engine, &file, file_bytes, header, 0, verify_payloads);
     let mut records: Vec<ScannedRecord> = Vec::new();
-    let (mut previous_end, mut last_sequence) = (FIRST_RECORD_OFFSET, None);
+    let (mut previous_end, mut previous_sequence) = (FIRST_RECORD_OFFSET, None);
     while let Some(scanned_record) = scanner.next_record() {
         assert!(
             scanned_record.offset >= previous_end
                 && scanned_record.offset % BLOCK_BYTES as u32 == 0,
             "a scanned record overlaps the previous one or is not block-aligned"
         );
-        let is_torn = matches!(scanned_record.content, Entry::Torn(_));
+        let is_torn = matches!(scanned_record.content, RecordContent::Torn(_));
         previous_end = scanned_record.offset
             + if is_torn {
                 BLOCK_BYTES as u32
@@ -210,11 +207,11 @@ fn scan_and_check(segment_contents: &[u8], verify_payloads: bool) -> Vec<Scanned
         );
         assert!(
             scanned_record.sequence >= 3
-                && last_sequence
-                    .is_none_or(|last_sequence| scanned_record.sequence > last_sequence)
+                && previous_sequence
+                    .is_none_or(|previous_sequence| scanned_record.sequence > previous_sequence)
         );
-        last_sequence = if is_torn {
-            last_sequence
+        previous_sequence = if is_torn {
+            previous_sequence
         } else {
             Some(scanned_record.sequence)
         };
@@ -234,14 +231,14 @@ fn assert_record_matches_contents(
         .get(record_start..record_start + scanned_record.record_bytes as usize)
         .unwrap_or_default();
     match &scanned_record.content {
-        Entry::Tombstones(tombstones) => {
+        RecordContent::Tombstones(tombstones) => {
             assert!(tombstones.len() <= TOMBSTONES_PER_RECORD_MAX);
             assert_eq!(
                 decode_tombstones(&encode_tombstones(tombstones)).as_ref(),
                 Some(tombstones)
             );
         }
-        Entry::Shard(shard_header) => {
+        RecordContent::Shard(shard_header) => {
             assert_eq!(shard_header.record_bytes(), record_data.len());
             let is_intact = VerifiedRecord::verify(record_data.to_vec(), record_data.len()).is_ok();
             assert!(
@@ -249,7 +246,7 @@ fn assert_record_matches_contents(
                 "a torn record was accepted as intact"
             );
         }
-        Entry::Torn(_) => {
+        RecordContent::Torn(_) => {
             assert!(VerifiedRecord::verify(record_data.to_vec(), record_data.len()).is_err());
         }
     }
@@ -299,21 +296,21 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
         let payload = record
             .get(payload_offset..payload_offset + payload_bytes)
             .filter(|_| digest_source == DigestSource::Payload);
-        let checksums = payload.map(tenfour_erasure::block_sums);
-        let checksums = checksums
+        let payload_checksums = payload.map(tenfour_erasure::block_sums);
+        let checksum_bytes = payload_checksums
             .iter()
             .flat_map(|checksums| checksums.iter())
             .flat_map(|checksum| checksum.to_le_bytes());
         record
             .iter_mut()
             .skip(BLOCK_TABLE_OFFSET)
-            .zip(checksums)
+            .zip(checksum_bytes)
             .for_each(|(dest, byte)| *dest = byte);
         let block_count = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
         let checksum_table = record
             .get(BLOCK_TABLE_OFFSET..BLOCK_TABLE_OFFSET + 8 * block_count)
             .unwrap_or_default();
-        let checksums: Vec<u64> = checksum_table
+        let table_checksums: Vec<u64> = checksum_table
             .as_chunks::<8>()
             .0
             .iter()
@@ -323,7 +320,7 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
             header.stripe,
             header.index,
             header.payload_bytes,
-            &checksums,
+            &table_checksums,
         );
         record
             .iter_mut()
@@ -359,7 +356,7 @@ mod tests {
     }
 
     /// Builds a shard record of the minimum size, with a payload filled with `fill_byte`.
-    fn shard_record(shard_index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
+    fn shard_record(shard_index: usize, fill_byte: u8, sequence_number: u64) -> Vec<u8> {
         let payload = vec![fill_byte; SHARD_BYTES_MIN];
         let checksums = tenfour_erasure::block_sums(&payload);
         let (shard_index, payload_bytes) = (
@@ -378,13 +375,13 @@ mod tests {
         let mut record = vec![0; payload_offset_bytes(SHARD_BYTES_MIN)];
         assert!(header.write(&checksums, crc64, &mut record));
         record.extend(payload);
-        with_stamp(record, sequence)
+        with_stamp(record, sequence_number)
     }
 
-    fn with_stamp(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
+    fn with_stamp(mut record: Vec<u8>, sequence_number: u64) -> Vec<u8> {
         let stamp = RecordStamp {
             segment_generation: SEGMENT_GENERATION_ID,
-            sequence_number: sequence,
+            sequence_number,
             record_bytes: record.len() as u32,
             offset: 0,
         };
@@ -392,7 +389,7 @@ mod tests {
         record
     }
 
-    fn tombstone_record(tombstone_count: u64, sequence: u64) -> Vec<u8> {
+    fn tombstone_record(tombstone_count: u64, sequence_number: u64) -> Vec<u8> {
         let shard_index = ShardIndex::new(13).unwrap();
         let key = ShardKey {
             stripe: test_stripe_id(),
@@ -400,13 +397,13 @@ mod tests {
             digest: Digest([5; 16]),
         };
         let tombstones: Vec<_> = (0..tombstone_count)
-            .map(|number| Tombstone {
+            .map(|i| Tombstone {
                 key,
-                segment_generation_id: number,
-                sequence: number,
+                segment_generation_id: i,
+                sequence: i,
             })
             .collect();
-        with_stamp(encode_tombstones(&tombstones).to_vec(), sequence)
+        with_stamp(encode_tombstones(&tombstones).to_vec(), sequence_number)
     }
 
     #[test]
@@ -415,7 +412,7 @@ mod tests {
             cluster: ClusterId([9; 16]),
             disk_id: DiskId(disk_id),
             node: NodeId(3),
-            generation: 0xfeed,
+            disk_generation: 0xfeed,
             segment_bytes: 64 << 20,
         };
         let seeds = [
@@ -448,7 +445,7 @@ mod tests {
     #[test]
     fn index_row_corpus_passes() {
         let row = IndexRow {
-            segment: 5,
+            segment_number: 5,
             offset: 8192,
             payload_bytes: 3904,
             sequence: 77,
@@ -458,7 +455,7 @@ mod tests {
             offset: 8192,
             next_sequence: 78,
         };
-        let encode_checkpoint = |headers_below_order, gap| {
+        let encode_checkpoint_marker = |headers_below_order, gap| {
             CheckpointMarker {
                 disk_generation: 9,
                 position,
@@ -483,11 +480,14 @@ mod tests {
         };
         let seeds = [
             ("row", row.to_bytes()),
-            ("position", encode_checkpoint(None, None)),
-            ("position-with-headers", encode_checkpoint(Some(7), None)),
+            ("position", encode_checkpoint_marker(None, None)),
+            (
+                "position-with-headers",
+                encode_checkpoint_marker(Some(7), None),
+            ),
             (
                 "position-with-gap",
-                encode_checkpoint(
+                encode_checkpoint_marker(
                     Some(7),
                     Some(UnindexedRange {
                         first_order: 1,

@@ -59,7 +59,7 @@ impl<F> GenerationJournal<F> {
 
     /// Opens the journal for writing. If it is missing or does not contain `newest_header`, creates
     /// a new one. If creation fails, removes the partial file, so that startup cannot rely on it.
-    pub(super) fn open<D: Disk<File = F>>(
+    pub(super) fn open_or_create<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::IoEngine,
         newest_header: &SegmentHeader,
@@ -70,8 +70,9 @@ impl<F> GenerationJournal<F> {
         {
             return Ok(journal);
         }
-        remove(disk)?;
-        Self::create(disk, engine, newest_header).or_else(|error| remove(disk).and(Err(error)))
+        remove_journal(disk)?;
+        Self::create(disk, engine, newest_header)
+            .or_else(|error| remove_journal(disk).and(Err(error)))
     }
 
     fn create<D: Disk<File = F>>(
@@ -103,11 +104,11 @@ impl<F> GenerationJournal<F> {
         if let Some(entry) = self.ring.get_mut(ring_index) {
             *entry = Some(*header);
         }
-        let block_first_index = ring_index / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
+        let first_entry_in_block = ring_index / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (bytes, entry) in block
             .chunks_exact_mut(HEADER_BYTES)
-            .zip(self.ring.iter().skip(block_first_index))
+            .zip(self.ring.iter().skip(first_entry_in_block))
         {
             if let Some(entry) = entry {
                 bytes.copy_from_slice(&entry.to_bytes());
@@ -116,7 +117,7 @@ impl<F> GenerationJournal<F> {
         for copy_index in 0..RING_COPY_COUNT {
             engine.write(
                 &self.file,
-                (copy_index * RING_BYTES + block_first_index * HEADER_BYTES) as u64,
+                (copy_index * RING_BYTES + first_entry_in_block * HEADER_BYTES) as u64,
                 &[&block],
             )?;
         }
@@ -139,10 +140,7 @@ impl<F> GenerationJournal<F> {
             .checked_sub(1)
             .filter(|previous_order| *previous_order <= newest_order)?;
         (previous_order..=newest_order)
-            .map(|next_order| {
-                self.header_for_order(next_order)
-                    .map(|header| header.number)
-            })
+            .map(|order| self.header_for_order(order).map(|header| header.number))
             .collect()
     }
 
@@ -166,7 +164,7 @@ pub(super) fn may_exist<D: Disk>(disk: &D) -> bool {
 }
 
 /// Durably removes the journal, so that generations may start without being recorded.
-fn remove<D: Disk>(disk: &D) -> io::Result<()> {
+fn remove_journal<D: Disk>(disk: &D) -> io::Result<()> {
     if may_exist(disk) {
         disk.remove(FILE_NAME)?;
     }
@@ -177,7 +175,7 @@ fn try_read<D: Disk>(
     disk: &D,
     disk_generation: u64,
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
-    let (file, mut engine) = (disk.open(FILE_NAME)?, disk.engine()?);
+    let (file, mut engine) = (disk.open(FILE_NAME)?, disk.new_engine()?);
     let mut read_copy = |copy_index: usize| {
         let mut ring_buffer = AlignedBuffer::zeroed(RING_BYTES);
         read_one_range(
@@ -235,9 +233,10 @@ mod tests {
     fn segments_since_checkpoint_are_complete_or_unknown() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
-        let mut engine = disk.engine().unwrap();
+        let mut engine = disk.new_engine().unwrap();
         assert_eq!(segments_since(&disk, 1), None, "no journal exists");
-        let mut journal = GenerationJournal::open(&disk, &mut engine, &test_header(40)).unwrap();
+        let mut journal =
+            GenerationJournal::open_or_create(&disk, &mut engine, &test_header(40)).unwrap();
         assert_eq!(
             segments_since(&disk, 40),
             None,
@@ -255,12 +254,13 @@ mod tests {
                 .unwrap();
         });
         let disk = disk.after_power_cut(0, dir.path());
-        let mut engine = disk.engine().unwrap();
+        let mut engine = disk.new_engine().unwrap();
         assert_eq!(
             (segments_since(&disk, 45), segments_since(&disk, 43)),
             (Some(vec![4]), Some(vec![2, 3, 4]))
         );
-        let mut journal = GenerationJournal::open(&disk, &mut engine, &test_header(44)).unwrap();
+        let mut journal =
+            GenerationJournal::open_or_create(&disk, &mut engine, &test_header(44)).unwrap();
         assert_eq!(
             segments_since(&disk, 41),
             Some(vec![0, 1, 2, 3, 4]),
@@ -281,7 +281,7 @@ mod tests {
             Some(10)
         );
         // Simulate an older release, which started generations without journaling them.
-        drop(GenerationJournal::open(&disk, &mut engine, &test_header(2000)).unwrap());
+        drop(GenerationJournal::open_or_create(&disk, &mut engine, &test_header(2000)).unwrap());
         assert_eq!(
             (segments_since(&disk, 1069), segments_since(&disk, 2001)),
             (None, Some(vec![0]))
@@ -292,16 +292,17 @@ mod tests {
     fn journal_is_readable_if_either_copy_is_intact() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
-        let mut engine = disk.engine().unwrap();
-        let mut journal = GenerationJournal::open(&disk, &mut engine, &test_header(5)).unwrap();
+        let mut engine = disk.new_engine().unwrap();
+        let mut journal =
+            GenerationJournal::open_or_create(&disk, &mut engine, &test_header(5)).unwrap();
         journal
             .record_generation(&mut engine, &test_header(6))
             .unwrap();
-        let offset = 6 * HEADER_BYTES + 20;
+        let damaged_offset = 6 * HEADER_BYTES + 20;
         for copy_index in 0..RING_COPY_COUNT {
             let damaged_disk = disk.after_power_cut(0, dir.path());
             damaged_disk.corrupt_file(FILE_NAME, |bytes| {
-                bytes[copy_index * RING_BYTES + offset] ^= 1;
+                bytes[copy_index * RING_BYTES + damaged_offset] ^= 1;
             });
             assert_eq!(
                 segments_since(&damaged_disk, 6),
@@ -309,7 +310,7 @@ mod tests {
                 "copy {copy_index}"
             );
             damaged_disk.corrupt_file(FILE_NAME, |bytes| {
-                bytes[(1 - copy_index) * RING_BYTES + offset] ^= 1;
+                bytes[(1 - copy_index) * RING_BYTES + damaged_offset] ^= 1;
             });
             assert_eq!(
                 segments_since(&damaged_disk, 6),
@@ -344,13 +345,13 @@ mod tests {
     fn full_disk_leaves_no_journal() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
-        let mut engine = disk.engine().unwrap();
-        drop(GenerationJournal::open(&disk, &mut engine, &test_header(5)).unwrap());
+        let mut engine = disk.new_engine().unwrap();
+        drop(GenerationJournal::open_or_create(&disk, &mut engine, &test_header(5)).unwrap());
         disk.set_faults(Faults {
             capacity_bytes: Some(4096),
             ..Faults::default()
         });
-        assert!(GenerationJournal::open(&disk, &mut engine, &test_header(9)).is_err());
+        assert!(GenerationJournal::open_or_create(&disk, &mut engine, &test_header(9)).is_err());
         let disk = disk.after_power_cut(0, dir.path());
         assert!(!may_exist(&disk));
     }

@@ -67,7 +67,7 @@ impl<M> DiskStore<M> {
     /// Returns the shards that are not in the index, or whose segment is gone. Reads no records.
     pub fn find_missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
         let mut lookup_result = Ok(());
-        keys.retain(|key| match self.view.is_missing(key) {
+        keys.retain(|key| match self.shared_state.is_missing(key) {
             Ok(is_missing) => is_missing,
             Err(error) => {
                 lookup_result = Err(error);
@@ -79,36 +79,39 @@ impl<M> DiskStore<M> {
 
     /// Adds a shard to [`Self::damaged_keys`] because it belongs on this disk but is missing.
     pub fn mark_missing(&self, key: ShardKey) {
-        self.view.mark_missing(key);
+        self.shared_state.mark_missing(key);
     }
 
     /// Removes a shard from [`Self::damaged_keys`] because no stripe references it.
     pub fn mark_unreferenced(&self, key: &ShardKey) {
-        self.view.mark_unreferenced(key);
+        self.shared_state.mark_unreferenced(key);
     }
 
     /// Returns the value last passed to [`Self::save_value`]. A power loss may bring back an older
     /// value. Returns `None` if the index has been lost since.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
-        self.view.load_value(name)
+        self.shared_state.load_value(name)
     }
 
     /// Saves a small value that survives a restart. Best effort: the value is dropped if the disk
     /// is full.
     pub fn save_value(&self, name: &str, value: &[u8]) {
-        self.view.save_value(name, value);
+        self.shared_state.save_value(name, value);
     }
 
     /// Returns the next write sequence number. Every shard that is already on the disk has a lower
     /// [`super::StoredCopy::sequence`]. Shards that are stored or moved later get this number or a
     /// higher one.
     pub fn next_sequence(&self) -> u64 {
-        self.view.next_sequence()
+        self.shared_state.next_sequence()
     }
 
     /// Returns the number of stores and fetches since the disk was opened. Background tasks use it
     /// to detect foreground load.
     pub fn request_count(&self) -> u64 {
-        self.view.health().request_count.load(Ordering::Relaxed)
+        self.shared_state
+            .health()
+            .request_count
+            .load(Ordering::Relaxed)
     }
 }

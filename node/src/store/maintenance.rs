@@ -22,7 +22,7 @@ use super::rebuild::RebuildLimiter;
 use super::release::SegmentTruncator;
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
 use super::shared::SharedDiskState;
-use super::space::{State, WriteHead};
+use super::space::{SpaceState, WriteHead};
 use crate::disk::{AlignedBuffer, Disk, IoEngine, write_zeroes};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -58,7 +58,7 @@ pub(super) struct MaintenanceWorker<D: Disk> {
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_segment_to_check: u32,
-    releaser: SegmentTruncator,
+    segment_truncator: SegmentTruncator,
 }
 
 enum MaintenanceTask {
@@ -76,7 +76,7 @@ enum MaintenanceTask {
 
 impl<D: Disk> MaintenanceWorker<D> {
     pub(super) fn new(shared: Arc<SharedDiskState<D>>) -> io::Result<Self> {
-        let engine = shared.disk.engine()?;
+        let engine = shared.disk.new_engine()?;
         let (zero_buffer, zeroing_files, last_check_at) = (
             AlignedBuffer::zeroed(ZERO_BUFFER_BYTES),
             Vec::new(),
@@ -94,7 +94,7 @@ impl<D: Disk> MaintenanceWorker<D> {
             rebuild_limiter,
             journal,
             next_segment_to_check,
-            releaser: SegmentTruncator::default(),
+            segment_truncator: SegmentTruncator::default(),
         })
     }
 
@@ -102,7 +102,7 @@ impl<D: Disk> MaintenanceWorker<D> {
         loop {
             let result = match self.wait_for_next_task() {
                 MaintenanceTask::Stop => return self.shut_down(),
-                MaintenanceTask::PeriodicCheck => self.periodic_check(),
+                MaintenanceTask::PeriodicCheck => self.run_periodic_checks(),
                 MaintenanceTask::RebuildIndex => self.rebuild_index(),
                 MaintenanceTask::ZeroRange {
                     segment_number,
@@ -157,12 +157,12 @@ impl<D: Disk> MaintenanceWorker<D> {
                     .active_head
                     .as_ref()
                     .is_none_or(|head| head.needs_next_segment(0));
-                let is_full = if state.needs_spare_segment {
+                let is_disk_full = if state.needs_spare_segment {
                     state.is_completely_full
                 } else {
                     state.is_full_for_shards
                 };
-                if state.next_head.is_none() && needs_next_segment && !is_full {
+                if state.next_head.is_none() && needs_next_segment && !is_disk_full {
                     return MaintenanceTask::PrepareSegment;
                 }
                 if is_index_broken
@@ -194,12 +194,12 @@ impl<D: Disk> MaintenanceWorker<D> {
         }
     }
 
-    fn periodic_check(&mut self) -> io::Result<()> {
+    fn run_periodic_checks(&mut self) -> io::Result<()> {
         self.shared
             .check_dir_unchanged()
             .map_err(io::Error::other)?;
         self.check_next_segment_header()?;
-        self.releaser
+        self.segment_truncator
             .truncate_free_segments(&self.shared, &mut self.engine)?;
         self.shared.update_free_segment_count()
     }
@@ -229,7 +229,7 @@ impl<D: Disk> MaintenanceWorker<D> {
             Err(_) => return Ok(()),
             Ok(file) => [file],
         };
-        let read_results = SegmentHeader::read(&mut self.engine, &files);
+        let read_results = SegmentHeader::read_from_files(&mut self.engine, &files);
         if !read_results
             .iter()
             .any(|read_result| matches!(read_result, Ok(Some(stored_header)) if *stored_header == header))
@@ -321,14 +321,14 @@ impl<D: Disk> MaintenanceWorker<D> {
             }
             result => result,
         };
-        let zeroed_end_result = match write_result {
+        let ready_end_result = match write_result {
             Ok(()) => Ok(end_offset),
             Err(error) if is_no_space(&error) => Err(()),
             Err(error) => return Err(error),
         };
         let mut state = self.shared.space.lock();
         state.has_unzeroed_space |= is_allocated_unwritten;
-        let State {
+        let SpaceState {
             active_head,
             next_head,
             ..
@@ -338,8 +338,10 @@ impl<D: Disk> MaintenanceWorker<D> {
             .flatten()
             .filter(|head| head.segment_number == segment_number)
         {
-            match zeroed_end_result {
-                Ok(end_offset) => head.ready_end_offset = head.ready_end_offset.max(end_offset),
+            match ready_end_result {
+                Ok(zeroed_end_offset) => {
+                    head.ready_end_offset = head.ready_end_offset.max(zeroed_end_offset);
+                }
                 Err(()) => head.limit_offset = head.ready_end_offset,
             }
         }
@@ -353,9 +355,9 @@ impl<D: Disk> MaintenanceWorker<D> {
     fn prepare_next_segment(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         shared.update_creatable_segment_count()?;
-        self.open_journal()?;
+        self.open_journal_if_needed()?;
         let (
-            recycled_number,
+            recycled_segment_number,
             segment_number,
             order,
             min_sequence,
@@ -380,13 +382,14 @@ impl<D: Disk> MaintenanceWorker<D> {
             }
             // Prefer a segment that has not been truncated, since its blocks are still allocated.
             let is_truncated = |number: &u32| state.truncated_segments.contains(number);
-            let recycled_number = recyclable_segments.iter().copied().min_by_key(is_truncated);
-            let unused_number = (0..)
+            let recycled_segment_number =
+                recyclable_segments.iter().copied().min_by_key(is_truncated);
+            let unused_segment_number = (0..)
                 .find(|number| !state.segments.contains_key(number))
                 .unwrap_or(u32::MAX);
             (
-                recycled_number,
-                recycled_number.unwrap_or(unused_number),
+                recycled_segment_number,
+                recycled_segment_number.unwrap_or(unused_segment_number),
                 state.next_order,
                 state.next_sequence,
                 free_segment_count,
@@ -397,14 +400,14 @@ impl<D: Disk> MaintenanceWorker<D> {
             generation_id: rand::random(),
             order,
             min_sequence,
-            disk_generation: shared.superblock_file.superblock.generation,
+            disk_generation: shared.superblock_file.superblock.disk_generation,
             segment_bytes: shared.space.segment_bytes,
             number: segment_number,
         };
         let journal_result = self.journal.as_mut().map_or(Ok(()), |journal| {
             journal.record_generation(&mut self.engine, &header)
         });
-        let result = journal_result.and_then(|()| match recycled_number {
+        let result = journal_result.and_then(|()| match recycled_segment_number {
             Some(_) => self.recycle_segment(&header),
             None => self.create_segment(&header),
         });
@@ -418,7 +421,7 @@ impl<D: Disk> MaintenanceWorker<D> {
             Ok(head) => self.publish_segment(header, head, free_segment_count - 1),
             Err(error) if is_no_space(&error) => {
                 let name = segment_file_name(segment_number);
-                if recycled_number.is_none() && shared.disk.list()?.contains(&name) {
+                if recycled_segment_number.is_none() && shared.disk.list()?.contains(&name) {
                     shared.disk.remove(&name)?;
                 }
                 self.mark_full(may_use_spare_segments);
@@ -436,7 +439,7 @@ impl<D: Disk> MaintenanceWorker<D> {
     ///
     /// It is not an error if the disk has no space for the journal. The next startup then reads all
     /// segment headers.
-    fn open_journal(&mut self) -> io::Result<()> {
+    fn open_journal_if_needed(&mut self) -> io::Result<()> {
         if self.journal.is_some() {
             return Ok(());
         }
@@ -452,7 +455,7 @@ impl<D: Disk> MaintenanceWorker<D> {
         if !can_create && !generation_journal::may_exist(disk) {
             return Ok(());
         }
-        match GenerationJournal::open(disk, &mut self.engine, &newest_header) {
+        match GenerationJournal::open_or_create(disk, &mut self.engine, &newest_header) {
             Err(error) if is_no_space(&error) && !generation_journal::may_exist(disk) => Ok(()),
             result => result.map(|journal| self.journal = Some(journal)),
         }
@@ -486,14 +489,14 @@ impl<D: Disk> MaintenanceWorker<D> {
         let (file, _) = self.shared.open_segment(header.number)?;
         let file_bytes = u32::try_from(self.shared.disk.length(&file)?).unwrap_or(u32::MAX);
         header.write(&mut self.engine, &file)?;
-        let zeroed_end = file_bytes
+        let ready_end_offset = file_bytes
             .min(header.segment_bytes)
             .max(FIRST_RECORD_OFFSET);
         Ok(WriteHead {
             segment_number: header.number,
             file,
             end_offset: FIRST_RECORD_OFFSET,
-            ready_end_offset: zeroed_end,
+            ready_end_offset,
             limit_offset: header.segment_bytes,
         })
     }
@@ -531,7 +534,7 @@ impl<D: Disk> MaintenanceWorker<D> {
     /// is safe because they can be recovered from the segments.
     fn write_checkpoint(&mut self, frozen_rows: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
-        if has_space && let Err(error) = self.open_journal() {
+        if has_space && let Err(error) = self.open_journal_if_needed() {
             tracing::warn!(
                 target_id = %self.shared.health.disk_id,
                 %error,
@@ -561,7 +564,7 @@ impl<D: Disk> MaintenanceWorker<D> {
         } else {
             Ok(())
         };
-        let Err(error) = reopen_result.and_then(|()| index.write(frozen_rows)) else {
+        let Err(error) = reopen_result.and_then(|()| index.write_checkpoint(frozen_rows)) else {
             self.index_failing_since = None;
             return true;
         };
@@ -603,11 +606,11 @@ fn next_zeroing_task<F>(
     ahead_bytes: u32,
 ) -> Option<MaintenanceTask> {
     let write_head = write_head.as_ref()?;
-    let target_offset = write_head
+    let desired_ready_end = write_head
         .end_offset
         .saturating_add(ahead_bytes)
         .min(write_head.limit_offset);
-    if write_head.ready_end_offset >= target_offset {
+    if write_head.ready_end_offset >= desired_ready_end {
         return None;
     }
     let max_step_bytes = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);

@@ -32,7 +32,7 @@ const HEADER_BYTES: usize = 32;
 const GROUP_ENTRY_BYTES: usize = 16;
 /// Maximum number of metadata groups in the file. If there are more, the highest-numbered groups
 /// are omitted.
-const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_ENTRY_BYTES;
+const METADATA_GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_ENTRY_BYTES;
 
 /// The state of the metadata service, as last seen by a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -45,14 +45,14 @@ pub struct MetadataIncarnation {
 
 impl MetadataIncarnation {
     fn to_bytes(&self) -> Vec<u8> {
-        let group_count = self.applied_indexes.len().min(GROUPS_MAX);
+        let group_count = self.applied_indexes.len().min(METADATA_GROUPS_MAX);
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         out.extend_from_slice(&(group_count as u16).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.state_mark.to_le_bytes());
-        for (group, applied_index) in self.applied_indexes.iter().take(group_count) {
-            out.extend_from_slice(&u64::from(group.0).to_le_bytes());
+        for (group_id, applied_index) in self.applied_indexes.iter().take(group_count) {
+            out.extend_from_slice(&u64::from(group_id.0).to_le_bytes());
             out.extend_from_slice(&applied_index.to_le_bytes());
         }
         out.extend_from_slice(&crc64(&out).to_le_bytes());
@@ -60,21 +60,25 @@ impl MetadataIncarnation {
     }
 
     fn from_bytes(block: &[u8]) -> Option<Self> {
-        let mut fields = FieldReader(block);
-        let (magic, version): ([u8; 8], _) = (fields.take()?, u16::from_le_bytes(fields.take()?));
-        let group_count = usize::from(u16::from_le_bytes(fields.take()?));
+        let mut reader = FieldReader(block);
+        let (magic, version): ([u8; 8], _) = (
+            reader.read_array()?,
+            u16::from_le_bytes(reader.read_array()?),
+        );
+        let group_count = usize::from(u16::from_le_bytes(reader.read_array()?));
         let (body, crc) = block.split_at_checked(HEADER_BYTES + group_count * GROUP_ENTRY_BYTES)?;
         if (magic, version) != (MAGIC, FORMAT_VERSION)
             || !crc.starts_with(&crc64(body).to_le_bytes())
         {
             return None;
         }
-        fields.take::<4>()?;
-        let state_mark = u128::from_le_bytes(fields.take()?);
+        reader.read_array::<4>()?;
+        let state_mark = u128::from_le_bytes(reader.read_array()?);
         let mut applied_indexes = BTreeMap::new();
         for _ in 0..group_count {
-            let group = MetaGroupId(u16::try_from(u64::from_le_bytes(fields.take()?)).ok()?);
-            applied_indexes.insert(group, u64::from_le_bytes(fields.take()?));
+            let group_id =
+                MetaGroupId(u16::try_from(u64::from_le_bytes(reader.read_array()?)).ok()?);
+            applied_indexes.insert(group_id, u64::from_le_bytes(reader.read_array()?));
         }
         Some(Self {
             state_mark,
@@ -90,7 +94,7 @@ impl MetadataIncarnation {
             file => file?,
         };
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-        read_one_range(&mut disk.engine()?, &file, 0, &mut block)?;
+        read_one_range(&mut disk.new_engine()?, &file, 0, &mut block)?;
         Self::from_bytes(&block)
             .map(Some)
             .ok_or_else(|| ErrorKind::InvalidData.into())
@@ -119,7 +123,9 @@ mod tests {
         first_incarnation.write(&disk).unwrap();
         let oversized_incarnation = MetadataIncarnation {
             state_mark: 8,
-            applied_indexes: (1..=1000).map(|group| (MetaGroupId(group), 3)).collect(),
+            applied_indexes: (1..=1000)
+                .map(|group_id| (MetaGroupId(group_id), 3))
+                .collect(),
         };
         let disk = disk.after_power_cut(0, dir.path());
         assert_eq!(
@@ -133,7 +139,7 @@ mod tests {
                 loaded_incarnation.state_mark,
                 loaded_incarnation.applied_indexes.len()
             ),
-            (8, GROUPS_MAX)
+            (8, METADATA_GROUPS_MAX)
         );
         for offset in [
             0,
@@ -141,7 +147,7 @@ mod tests {
             10,
             20,
             100,
-            HEADER_BYTES + GROUPS_MAX * GROUP_ENTRY_BYTES + 7,
+            HEADER_BYTES + METADATA_GROUPS_MAX * GROUP_ENTRY_BYTES + 7,
         ] {
             let disk = disk.after_power_cut(0, dir.path());
             disk.corrupt_file(FILE_NAME, |bytes| bytes[offset] ^= 1);

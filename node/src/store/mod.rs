@@ -114,7 +114,7 @@ pub struct ReadOptions {
 pub struct DiskStore<M> {
     append_queue: Arc<JobQueue<AppendJob<M>>>,
     read_lanes: Arc<ReadLanes<M>>,
-    view: Arc<dyn ErasedDiskState>,
+    shared_state: Arc<dyn ErasedDiskState>,
     threads: Mutex<StorageThreads>,
     settings: DiskSettings,
     /// Orders repair against garbage collection. Repair holds a read lock to keep copies from being
@@ -145,7 +145,7 @@ impl<M: RecordMemory> DiskStore<M> {
             cluster: settings.cluster,
             disk_id: settings.disk_id,
             node: settings.node,
-            generation: rand::random(),
+            disk_generation: rand::random(),
             segment_bytes: settings.segment_bytes,
         };
         let superblock_file = superblock::create(&disk, superblock)?;
@@ -209,8 +209,8 @@ impl<M: RecordMemory> DiskStore<M> {
         let open::RecoveredState {
             index,
             space,
-            torn_record_offsets: torn_offsets,
-        } = open::recover(
+            torn_record_offsets,
+        } = open::recover_disk(
             &disk,
             &superblock_file.superblock,
             settings.capacity_bytes,
@@ -230,12 +230,12 @@ impl<M: RecordMemory> DiskStore<M> {
         shared.update_free_segment_count()?;
         let append_queue = Arc::new(JobQueue::new(QUEUE_JOBS_MAX));
         let read_lanes = Arc::new(ReadLanes::new(QUEUE_JOBS_MAX));
-        let view: Arc<dyn ErasedDiskState> = Arc::new(Arc::clone(&shared));
+        let shared_state: Arc<dyn ErasedDiskState> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
         let store = Self {
             append_queue: Arc::clone(&append_queue),
             read_lanes: Arc::clone(&read_lanes),
-            view,
+            shared_state,
             threads,
             settings,
             tombstone_lock: RwLock::new(()),
@@ -243,14 +243,14 @@ impl<M: RecordMemory> DiskStore<M> {
         };
         let maintenance = MaintenanceWorker::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
-        let appender = Appender::new(Arc::clone(&shared), append_queue, torn_offsets)?;
+        let appender = Appender::new(Arc::clone(&shared), append_queue, torn_record_offsets)?;
         let new_reader = |queue: &Arc<JobQueue<ReadJob<M>>>| {
             let (shared, queue, read_failures) = (
                 Arc::clone(&shared),
                 Arc::clone(queue),
                 ReadFailures::default(),
             );
-            let engine = shared.disk.engine()?;
+            let engine = shared.disk.new_engine()?;
             io::Result::Ok(Reader {
                 engine,
                 shared,
@@ -263,9 +263,9 @@ impl<M: RecordMemory> DiskStore<M> {
             ("read", new_reader(&read_lanes.long_lane)?),
             ("read-short", new_reader(&read_lanes.short_lane)?),
         ];
-        let health = store.view.health();
+        let health = store.shared_state.health();
         let mut threads = store.threads.lock();
-        let panic_handler_for = |name| store.panic_handler(name);
+        let panic_handler_for = |thread_name| store.panic_handler(thread_name);
         threads.maintenance = Some(spawn_storage_thread(
             "zero",
             health,
@@ -278,12 +278,12 @@ impl<M: RecordMemory> DiskStore<M> {
             move || appender.run(),
             panic_handler_for("append"),
         )?);
-        for (name, reader) in readers {
+        for (thread_name, reader) in readers {
             threads.readers.push(spawn_storage_thread(
-                name,
+                thread_name,
                 health,
                 move || reader.run(),
-                panic_handler_for(name),
+                panic_handler_for(thread_name),
             )?);
         }
         threads.compactor = Some(spawn_storage_thread(
@@ -299,17 +299,17 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Returns the handler for a storage thread's panic. The handler rejects all queued and future
     /// jobs, so that no caller waits for the dead thread.
     fn panic_handler(&self, thread_name: &'static str) -> impl FnOnce(&str) + Send + 'static {
-        let (view, append_queue, read_lanes) = (
-            Arc::clone(&self.view),
+        let (shared_state, append_queue, read_lanes) = (
+            Arc::clone(&self.shared_state),
             Arc::clone(&self.append_queue),
             Arc::clone(&self.read_lanes),
         );
         move |reason| {
-            view.health().poison(
+            shared_state.health().poison(
                 "a storage thread panicked",
                 &format_args!("{thread_name}: {reason}"),
             );
-            view.signal_threads_to_stop();
+            shared_state.signal_threads_to_stop();
             append_queue.close();
             read_lanes.close();
             append_queue
@@ -329,14 +329,14 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Appends a record in the next group commit. A shard that is already durable is acknowledged
     /// without being written again.
     pub fn store_record(&self, record: VerifiedRecord<M>, callback: StoreCallback<M>) {
-        self.view
+        self.shared_state
             .health()
             .request_count
             .fetch_add(1, Ordering::Relaxed);
         let rejection = self.write_rejection_error(record.header().disk);
         if let Some(error) = rejection {
             return callback(StoreOutcome {
-                memory: record.into_memory(),
+                buffer: record.into_memory(),
                 result: Err(error),
             });
         }
@@ -359,10 +359,10 @@ impl<M: RecordMemory> DiskStore<M> {
         job.reject(error);
     }
 
-    /// Reads and verifies blocks of a shard into `memory`, which must be at least
+    /// Reads and verifies blocks of a shard into `buffer`, which must be at least
     /// [`fetch_buffer_bytes`] long.
-    pub fn fetch(&self, range: FetchRange, memory: M, callback: FetchCallback<M>) {
-        self.fetch_with_options(ReadOptions::default(), range, memory, callback);
+    pub fn fetch(&self, range: FetchRange, buffer: M, callback: FetchCallback<M>) {
+        self.fetch_with_options(ReadOptions::default(), range, buffer, callback);
     }
 
     /// Like [`Self::fetch`], with options.
@@ -370,10 +370,10 @@ impl<M: RecordMemory> DiskStore<M> {
         &self,
         options: ReadOptions,
         range: FetchRange,
-        memory: M,
+        buffer: M,
         callback: FetchCallback<M>,
     ) {
-        self.view
+        self.shared_state
             .health()
             .request_count
             .fetch_add(1, Ordering::Relaxed);
@@ -385,7 +385,7 @@ impl<M: RecordMemory> DiskStore<M> {
             ReadJob::Fetch {
                 request: range,
                 skip_verification,
-                memory,
+                buffer,
                 callback,
             },
             is_background,
@@ -395,12 +395,12 @@ impl<M: RecordMemory> DiskStore<M> {
     /// Queues several fetches at once, at foreground priority. The blocks are not verified; the
     /// caller must do that.
     pub fn fetch_many_unverified(&self, fetches: Vec<(FetchRange, M, FetchCallback<M>)>) {
-        let request_count = &self.view.health().request_count;
+        let request_count = &self.shared_state.health().request_count;
         request_count.fetch_add(fetches.len() as u64, Ordering::Relaxed);
-        let to_job = |(request, memory, callback)| ReadJob::Fetch {
-            request,
+        let to_job = |(range, buffer, callback)| ReadJob::Fetch {
+            request: range,
             skip_verification: true,
-            memory,
+            buffer,
             callback,
         };
         let jobs = fetches.into_iter().map(to_job).collect();
@@ -428,8 +428,8 @@ impl<M: RecordMemory> DiskStore<M> {
         }
     }
 
-    fn write_rejection_error(&self, requested_disk: DiskId) -> Option<ShardError> {
-        if requested_disk != self.settings.disk_id {
+    fn write_rejection_error(&self, requested_disk_id: DiskId) -> Option<ShardError> {
+        if requested_disk_id != self.settings.disk_id {
             return Some(ShardError::UnknownDisk);
         }
         self.is_poisoned().then_some(ShardError::DiskOutOfService)
@@ -439,22 +439,22 @@ impl<M: RecordMemory> DiskStore<M> {
 impl<M> DiskStore<M> {
     /// Returns whether the disk was taken out of service.
     pub fn is_poisoned(&self) -> bool {
-        self.view.health().is_poisoned()
+        self.shared_state.health().is_poisoned()
     }
 
     /// Returns why the disk was taken out of service.
     pub fn poison_reason(&self) -> Option<&str> {
-        self.view.health().reason()
+        self.shared_state.health().poison_reason()
     }
 
     pub fn io_mode(&self) -> IoMode {
-        self.view.io_mode()
+        self.shared_state.io_mode()
     }
 
     /// Returns the keys of the shards that need repair: their copies were found damaged, unreadable
     /// or missing, and have not been rewritten since.
     pub fn damaged_keys(&self) -> Vec<ShardKey> {
-        self.view.damaged_keys()
+        self.shared_state.damaged_keys()
     }
 
     /// Prevents all copies on this disk from being tombstoned while the guard is held. Repair holds
@@ -479,12 +479,12 @@ impl<M> DiskStore<M> {
     /// this node last saw them. Returns `None` if the disk has no such file, and an error if the
     /// file is damaged.
     pub fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
-        self.view.metadata_incarnation()
+        self.shared_state.metadata_incarnation()
     }
 
     /// Durably stores the metadata incarnation. Blocks on disk I/O.
     pub fn save_metadata_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
-        self.view.save_metadata_incarnation(incarnation)
+        self.shared_state.save_metadata_incarnation(incarnation)
     }
 
     /// Returns the cluster topology stored on this disk.
@@ -494,33 +494,33 @@ impl<M> DiskStore<M> {
 
     /// Stores the cluster topology durably. Blocks on disk I/O.
     pub(crate) fn save_topology(&self, topology: Arc<Topology>) -> io::Result<()> {
-        self.view.save_topology(&topology)?;
+        self.shared_state.save_topology(&topology)?;
         *self.topology.lock() = Some(topology);
         Ok(())
     }
 
-    /// Returns a page of at most `limit` copies with keys greater than `cursor`, in stripe order.
+    /// Returns a page of at most `limit` copies with keys greater than `after_key`, in stripe order.
     /// Blocks on disk reads.
     pub fn list_copies(
         &self,
-        cursor: Option<ShardKey>,
+        after_key: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, ShardError> {
         if self.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
         }
-        self.view.list_copies(cursor, limit.max(1))
+        self.shared_state.list_copies(after_key, limit.max(1))
     }
 
     /// Returns the bytes that tombstoned copies still occupy in segments that are no longer being
     /// written. Updated every half second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
-        self.view.dead_bytes()
+        self.shared_state.dead_bytes()
     }
 
     /// Returns the bytes moved by compaction since the disk was opened.
     pub fn compaction_moved_bytes(&self) -> u64 {
-        self.view
+        self.shared_state
             .compaction_rate_and_moved_bytes()
             .1
             .load(Ordering::Relaxed)
@@ -528,7 +528,7 @@ impl<M> DiskStore<M> {
 
     /// Sets the compaction rate limit; 0 means unlimited. A nearly full disk ignores the limit.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
-        self.view
+        self.shared_state
             .compaction_rate_and_moved_bytes()
             .0
             .store(bytes_per_second, Ordering::Relaxed);
@@ -538,27 +538,27 @@ impl<M> DiskStore<M> {
     /// format that older releases cannot read.
     pub fn set_feature_level(&self, feature_level: Level) {
         if feature_level >= CHECKPOINTED_HEADERS_LEVEL {
-            self.view.enable_header_checkpoints();
+            self.shared_state.enable_header_checkpoints();
         }
     }
 
     /// Returns the disk's health and usage.
     pub fn status(&self) -> DiskStatus {
-        let (shards, used_bytes) = self.view.live_totals();
-        let health = self.view.health();
+        let (shard_count, used_bytes) = self.shared_state.live_totals();
+        let health = self.shared_state.health();
         DiskStatus {
             disk: self.settings.disk_id,
-            healthy: self.is_in_service(),
-            shards,
+            healthy: self.is_fully_functional(),
+            shards: shard_count,
             used_bytes,
-            capacity_bytes: self.view.shard_capacity_bytes(),
+            capacity_bytes: self.shared_state.shard_capacity_bytes(),
             flushes: health.flush_count.load(Ordering::Relaxed),
         }
     }
 
     /// Returns the disk's latency, queue and error metrics.
     pub fn metrics(&self) -> DiskMetrics {
-        let timers = &self.view.health().timers;
+        let timers = &self.shared_state.health().timers;
         DiskMetrics {
             disk: self.settings.disk_id,
             writes: timers.writes.latencies(),
@@ -586,7 +586,7 @@ impl<M> DiskStore<M> {
         for thread in appender.into_iter().chain(readers) {
             join_thread(thread);
         }
-        self.view.signal_threads_to_stop();
+        self.shared_state.signal_threads_to_stop();
         for thread in [maintenance, compactor].into_iter().flatten() {
             join_thread(thread);
         }

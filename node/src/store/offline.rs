@@ -8,7 +8,7 @@
 
 use super::errors::OpenError;
 use super::index::{CopyPage, Index, REBUILD_MESSAGE};
-use super::open::{RecoveredState, recover};
+use super::open::{RecoveredState, recover_disk};
 use super::progress::ScanProgress;
 use super::record::ShardKey;
 use super::segment::{SegmentHeader, segment_file_name};
@@ -38,7 +38,7 @@ impl OfflineDiskStore {
             superblock::open(&disk, (cluster, superblock.node, superblock.disk_id))?;
         // The capacity is irrelevant, since nothing is appended.
         let run_recovery = || {
-            recover(
+            recover_disk(
                 &disk,
                 &superblock_file.superblock,
                 0,
@@ -75,18 +75,18 @@ impl OfflineDiskStore {
         &self.superblock_file.superblock
     }
 
-    /// Returns a page of at most `limit` copies with keys greater than `cursor`, in key order.
+    /// Returns a page of at most `limit` copies with keys greater than `after_key`, in key order.
     /// Blocks on disk I/O.
     pub fn list_copies(
         &self,
-        cursor: Option<ShardKey>,
+        after_key: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, fjall::Error> {
-        self.index.list_copies(cursor, limit)
+        self.index.list_copies(after_key, limit)
     }
 
     /// Reads and verifies a shard's payload. Blocks on disk I/O.
-    pub fn read(&self, key: &ShardKey) -> Result<Vec<u8>, ShardError> {
+    pub fn read_shard(&self, key: &ShardKey) -> Result<Vec<u8>, ShardError> {
         let row = self
             .index
             .get(key)
@@ -94,7 +94,7 @@ impl OfflineDiskStore {
             .ok_or(ShardError::NotFound)?;
         let segment_header = self
             .segment_headers
-            .get(&row.segment)
+            .get(&row.segment_number)
             .ok_or(ShardError::Damaged)?;
         if row.sequence < segment_header.min_sequence {
             return Err(ShardError::NotFound);
@@ -102,10 +102,10 @@ impl OfflineDiskStore {
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
         let read_result = self
             .disk
-            .open(&segment_file_name(row.segment))
+            .open(&segment_file_name(row.segment_number))
             .and_then(|file| {
                 read_one_range(
-                    &mut self.disk.engine()?,
+                    &mut self.disk.new_engine()?,
                     &file,
                     u64::from(row.offset),
                     &mut record,
@@ -113,17 +113,17 @@ impl OfflineDiskStore {
             });
         read_result.map_err(|_| ShardError::DiskIo)?;
         let stamp = RecordStamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
+        let shard_header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let is_expected_record = (stamp.segment_generation, stamp.sequence_number)
             == (segment_header.generation_id, row.sequence)
-            && ShardKey::from(&header) == *key
-            && header.disk == self.superblock_file.superblock.disk_id;
-        let block_checksums = header
+            && ShardKey::from(&shard_header) == *key
+            && shard_header.disk == self.superblock_file.superblock.disk_id;
+        let block_checksums = shard_header
             .read_block_crcs(&record)
             .map_err(|_| ShardError::Damaged)?;
         let (payload_offset, payload_bytes) = (
-            payload_offset_bytes(header.payload_bytes as usize),
-            header.payload_bytes as usize,
+            payload_offset_bytes(shard_header.payload_bytes as usize),
+            shard_header.payload_bytes as usize,
         );
         let payload = record
             .get(payload_offset..payload_offset + payload_bytes)

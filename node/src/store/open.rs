@@ -18,7 +18,7 @@ use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
 use super::index::{Index, REBUILD_MESSAGE};
 use super::progress::ScanProgress;
-use super::replay::{LogEnd, Replay};
+use super::replay::{LogEnd, LogReplay};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, parse_segment_number, segment_file_name};
 use super::shared::disk_span;
 use super::space::{Segment, SpaceAccounting, WriteHead};
@@ -55,7 +55,7 @@ const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
 /// Recovers an opened disk. If more than `foreground_segments_max` segments need replay, skips the
 /// replay. Those segments are then scanned in the background, once the disk is in service.
-pub(super) fn recover<D: Disk>(
+pub(super) fn recover_disk<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     capacity_bytes: u64,
@@ -64,16 +64,16 @@ pub(super) fn recover<D: Disk>(
 ) -> Result<RecoveredState<D>, OpenError> {
     let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
     let index_dir = disk.index_dir();
-    let index_open_result = Index::open(&index_dir, superblock.generation)?;
+    let index_open_result = Index::open(&index_dir, superblock.disk_generation)?;
     // Read the segment headers before replacing a damaged index, because the disk itself may be
     // failing.
     let segments = load_segments(disk, superblock, index_open_result.as_ref().ok(), progress)?;
     let index = index_open_result.or_else(|rebuild_reason| {
         tracing::warn!(directory = %index_dir.display(), reason = rebuild_reason.to_string(), "{REBUILD_MESSAGE}");
-        Index::create(&index_dir, superblock.generation)
+        Index::create(&index_dir, superblock.disk_generation)
     })?;
     let run_replay = |index| {
-        let mut replay = Replay::<D>::new(disk, index, segments.clone(), progress)?;
+        let mut replay = LogReplay::<D>::new(disk, index, segments.clone(), progress)?;
         replay
             .run(foreground_segments_max)
             .map(|log_end| (replay, log_end))
@@ -83,20 +83,20 @@ pub(super) fn recover<D: Disk>(
         // corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(directory = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
-            run_replay(Index::create(&index_dir, superblock.generation)?)?
+            run_replay(Index::create(&index_dir, superblock.disk_generation)?)?
         }
         result => result?,
     };
-    let Replay {
+    let LogReplay {
         index,
         mut state,
-        torn_record_offsets: torn_offsets,
+        torn_record_offsets,
         ..
     } = replay;
     state.next_sequence += RESTART_SEQUENCE_SKIP;
     if let Some(LogEnd {
         segment_number,
-        offset,
+        offset: end_offset,
     }) = log_end
     {
         let file = Arc::new(disk.open(&segment_file_name(segment_number))?);
@@ -106,8 +106,8 @@ pub(super) fn recover<D: Disk>(
         state.active_head = Some(WriteHead {
             segment_number,
             file,
-            end_offset: offset,
-            ready_end_offset: offset,
+            end_offset,
+            ready_end_offset: end_offset,
             limit_offset: superblock.segment_bytes,
         });
     }
@@ -115,7 +115,7 @@ pub(super) fn recover<D: Disk>(
     Ok(RecoveredState {
         index,
         space,
-        torn_record_offsets: torn_offsets,
+        torn_record_offsets,
     })
 }
 
@@ -129,7 +129,7 @@ fn load_segments<D: Disk>(
     index: Option<&Index>,
     progress: &ScanProgress,
 ) -> Result<BTreeMap<u32, Segment>, OpenError> {
-    let mut engine = disk.engine()?;
+    let mut engine = disk.new_engine()?;
     let mut needs_dir_flush = false;
     let mut file_names: BTreeSet<String> = disk.list()?.into_iter().collect();
     let mut segment_numbers: Vec<u32> = file_names
@@ -139,7 +139,7 @@ fn load_segments<D: Disk>(
     // Sort into creation order, which approximates the physical order on the disk.
     segment_numbers.sort_unstable();
     let mut headers_from_checkpoint = match index {
-        Some(index) => checkpointed_headers(disk, superblock, index)?,
+        Some(index) => load_checkpointed_headers(disk, superblock, index)?,
         None => BTreeMap::new(),
     };
     headers_from_checkpoint.retain(|number, _| segment_numbers.binary_search(number).is_ok());
@@ -176,7 +176,7 @@ fn load_segments<D: Disk>(
     }
     for (segment_number, header) in headers {
         match header.filter(|header| {
-            header.number == segment_number && header.disk_generation == superblock.generation
+            header.number == segment_number && header.disk_generation == superblock.disk_generation
         }) {
             Some(header) => {
                 segments.insert(segment_number, Segment::new(header));
@@ -205,15 +205,15 @@ fn load_segments<D: Disk>(
 
 /// Returns the segment headers stored in the checkpoint, for segments that have not been reused
 /// since. Those headers need not be read from the segments.
-fn checkpointed_headers<D: Disk>(
+fn load_checkpointed_headers<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
-    let checkpoint_load_result = index.load_checkpoint().and_then(|checkpoint| {
+    let checkpoint_load_result = index.load_checkpoint_marker().and_then(|checkpoint| {
         let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
         headers_below_order
-            .map(|headers_below_order| Ok((headers_below_order, index.segment_summaries()?)))
+            .map(|order| Ok((order, index.segment_summaries()?)))
             .transpose()
     });
     let (headers_below_order, summaries) = match checkpoint_load_result {
@@ -222,7 +222,7 @@ fn checkpointed_headers<D: Disk>(
         // If the index is unreadable, replay will rebuild it.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
-    let journal = GenerationJournal::read(disk, superblock.generation)?;
+    let journal = GenerationJournal::read(disk, superblock.disk_generation)?;
     let Some(possibly_reused_segments) =
         journal.and_then(|journal| journal.segments_since(headers_below_order))
     else {
@@ -234,7 +234,7 @@ fn checkpointed_headers<D: Disk>(
     };
     let matches_superblock = |header: &SegmentHeader| {
         (header.disk_generation, header.segment_bytes)
-            == (superblock.generation, superblock.segment_bytes)
+            == (superblock.disk_generation, superblock.segment_bytes)
     };
     let headers = summaries
         .into_iter()
@@ -258,8 +258,8 @@ fn read_headers<D: Disk>(
     let (mut headers, mut unreadable_segments) = (Vec::new(), Vec::new());
     for batch in segment_numbers.chunks(HEADER_BATCH_SIZE) {
         progress.record_disk_response()?;
-        for (number, header) in read_headers_with_retries(disk, engine, batch)? {
-            match header {
+        for (number, read_result) in read_headers_with_retries(disk, engine, batch)? {
+            match read_result {
                 Ok(header) => headers.push((number, header)),
                 Err(error) => unreadable_segments.push((number, error)),
             }
@@ -289,25 +289,25 @@ fn read_headers_with_retries<D: Disk>(
             batch_segment_numbers
                 .iter()
                 .copied()
-                .zip(SegmentHeader::read(engine, &files))
+                .zip(SegmentHeader::read_from_files(engine, &files))
                 .collect::<Vec<_>>(),
         )
     };
-    let mut headers: BTreeMap<_, _> = read_batch(segment_numbers)?.into_iter().collect();
+    let mut read_results: BTreeMap<_, _> = read_batch(segment_numbers)?.into_iter().collect();
     for _ in 0..HEADER_RETRIES {
-        let unreadable_segments: Vec<u32> = headers
+        let unreadable_segment_numbers: Vec<u32> = read_results
             .iter()
-            .filter(|(_, header)| header.is_err())
+            .filter(|(_, read_result)| read_result.is_err())
             .map(|(number, _)| *number)
             .collect();
-        if unreadable_segments.is_empty() {
+        if unreadable_segment_numbers.is_empty() {
             break;
         }
-        tracing::warn!(segments = ?unreadable_segments, "failed to read some segment headers; retrying");
+        tracing::warn!(segments = ?unreadable_segment_numbers, "failed to read some segment headers; retrying");
         std::thread::sleep(HEADER_RETRY_DELAY.scaled());
-        headers.extend(read_batch(&unreadable_segments)?);
+        read_results.extend(read_batch(&unreadable_segment_numbers)?);
     }
-    Ok(headers)
+    Ok(read_results)
 }
 
 /// Renames a segment to a unique name that recovery ignores. The segment's number can then be

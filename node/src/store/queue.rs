@@ -29,7 +29,7 @@ pub(super) struct JobQueue<T> {
     capacity_per_priority: usize,
     /// Another queue for the same disk. While that queue has foreground jobs, this one also counts
     /// as busy.
-    sibling: Option<Arc<JobQueue<T>>>,
+    sibling_queue: Option<Arc<JobQueue<T>>>,
 }
 
 struct QueueState<T> {
@@ -52,7 +52,7 @@ impl<T> JobQueue<T> {
             state: Mutex::new(state),
             job_available: Condvar::new(),
             capacity_per_priority,
-            sibling: None,
+            sibling_queue: None,
         }
     }
 
@@ -60,7 +60,7 @@ impl<T> JobQueue<T> {
     /// also yield to the foreground jobs of `sibling_queue`.
     pub(super) fn with_sibling(sibling_queue: &Arc<Self>) -> Self {
         Self {
-            sibling: Some(Arc::clone(sibling_queue)),
+            sibling_queue: Some(Arc::clone(sibling_queue)),
             ..Self::new(sibling_queue.capacity_per_priority)
         }
     }
@@ -145,14 +145,14 @@ impl<T> JobQueue<T> {
     /// Returns whether the sibling queue, if any, has a waiting foreground job or took one within
     /// the last `window`.
     pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
-        self.sibling
+        self.sibling_queue
             .as_ref()
-            .is_some_and(|sibling_queue| sibling_queue.had_recent_foreground_job(window))
+            .is_some_and(|sibling_queue| sibling_queue.was_busy_within(window))
     }
 
     /// Returns whether this queue has a waiting foreground job or took one within the last
     /// `window`.
-    fn had_recent_foreground_job(&self, window: Duration) -> bool {
+    fn was_busy_within(&self, window: Duration) -> bool {
         let state = self.state.lock();
         !state.foreground_jobs.is_empty()
             || state
@@ -224,7 +224,7 @@ mod tests {
             (0..background_count).for_each(|job| assert!(queue.push_background(job).is_ok()));
             (0..foreground_count).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
         };
-        let take_batch_counts_at = |now: Instant| {
+        let take_batch_and_count = |now: Instant| {
             let mut batch = Vec::new();
             queue.state.lock().take_batch(&mut batch, 32, now, false);
             let foreground_count = batch.iter().filter(|job| **job >= 1000).count();
@@ -233,57 +233,54 @@ mod tests {
         let hour = Duration::from_secs(3600);
         push_jobs(60, 0);
         assert!(
-            !queue.had_recent_foreground_job(hour),
+            !queue.was_busy_within(hour),
             "background jobs must not make the queue count as busy"
         );
         push_jobs(0, 40);
-        assert!(queue.had_recent_foreground_job(Duration::ZERO));
+        assert!(queue.was_busy_within(Duration::ZERO));
         let started_at = Instant::now();
         assert_eq!(
             (
-                take_batch_counts_at(started_at),
-                take_batch_counts_at(started_at)
+                take_batch_and_count(started_at),
+                take_batch_and_count(started_at)
             ),
             ((32, 8), (8, 7)),
             "the background share grows with the backlog"
         );
         assert_eq!(
-            take_batch_counts_at(started_at),
+            take_batch_and_count(started_at),
             (0, 6),
             "the queue still counts as busy"
         );
         assert_eq!(
-            take_batch_counts_at(started_at + BUSY_WINDOW),
+            take_batch_and_count(started_at + BUSY_WINDOW),
             (0, BACKGROUND_BATCH_MAX)
         );
         push_jobs(0, 1);
         while queue.len() > 1 {
-            assert!(take_batch_counts_at(started_at + 2 * BUSY_WINDOW).1 > 0);
+            assert!(take_batch_and_count(started_at + 2 * BUSY_WINDOW).1 > 0);
         }
         assert_eq!(queue.drain().len(), 1);
-        assert!(
-            queue.had_recent_foreground_job(hour)
-                && !queue.had_recent_foreground_job(Duration::ZERO)
-        );
+        assert!(queue.was_busy_within(hour) && !queue.was_busy_within(Duration::ZERO));
     }
 
     #[test]
     fn background_jobs_yield_to_sibling_queue() {
-        let sibling = Arc::new(JobQueue::new(100));
-        let queue = JobQueue::with_sibling(&sibling);
+        let sibling_queue = Arc::new(JobQueue::new(100));
+        let queue = JobQueue::with_sibling(&sibling_queue);
         assert!((0..20).all(|job| queue.push_background(job).is_ok()));
         let take_batch_len = || {
             let mut batch = Vec::new();
             assert!(queue.take_batch(&mut batch, 32));
             batch.len()
         };
-        assert!(sibling.push(20).is_ok());
+        assert!(sibling_queue.push(20).is_ok());
         assert_eq!(
             take_batch_len(),
             3,
             "a batch takes an eighth of the waiting background jobs"
         );
-        assert_eq!(sibling.drain().len(), 1);
+        assert_eq!(sibling_queue.drain().len(), 1);
         assert_eq!(take_batch_len(), BACKGROUND_BATCH_MAX);
     }
 

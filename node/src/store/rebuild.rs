@@ -98,7 +98,7 @@ fn start_rebuild<D: Disk>(shared: &SharedDiskState<D>) -> Result<(), OpenError> 
     shared.index.close();
     let new_index = Index::create(
         &shared.disk.index_dir(),
-        shared.superblock_file.superblock.generation,
+        shared.superblock_file.superblock.disk_generation,
     )?;
     let mut state = shared.space.lock();
     state.mark_all_unindexed();
@@ -113,17 +113,17 @@ impl<M> DiskStore<M> {
     /// stores and reads shards. Reading a shard that is not indexed yet returns a retryable error.
     /// Shards cannot be deleted or listed until the rebuild ends.
     pub fn rebuild_progress(&self) -> Option<&ScanProgress> {
-        self.view.rebuild_progress()
+        self.shared_state.rebuild_progress()
     }
 
     /// Returns whether the disk accepts requests. Requests are briefly rejected while a damaged
     /// index is being replaced.
     pub fn is_accepting_requests(&self) -> bool {
-        self.view.is_accepting_requests()
+        self.shared_state.is_accepting_requests()
     }
 
     /// Returns false if the disk has been taken out of service, or is rebuilding its index.
-    pub fn is_in_service(&self) -> bool {
+    pub fn is_fully_functional(&self) -> bool {
         !self.is_poisoned() && self.rebuild_progress().is_none()
     }
 }

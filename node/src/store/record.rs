@@ -57,13 +57,13 @@ impl ShardKey {
 
     /// The inverse of [`ShardKey::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut fields = FieldReader(bytes);
-        let stripe = StripeId::from_bytes(fields.take()?);
-        let [index] = fields.take()?;
+        let mut reader = FieldReader(bytes);
+        let stripe = StripeId::from_bytes(reader.read_array()?);
+        let [index] = reader.read_array()?;
         Some(Self {
             stripe,
             index: ShardIndex::new(usize::from(index))?,
-            digest: Digest(fields.take()?),
+            digest: Digest(reader.read_array()?),
         })
     }
 }
@@ -244,17 +244,17 @@ impl Tombstone {
     }
 
     fn from_bytes(entry: &[u8]) -> Option<Self> {
-        let mut fields = FieldReader(entry);
-        let stripe = StripeId::from_bytes(fields.take()?);
-        let [index, ..] = fields.take::<8>()?;
+        let mut reader = FieldReader(entry);
+        let stripe = StripeId::from_bytes(reader.read_array()?);
+        let [index, ..] = reader.read_array::<8>()?;
         let key = ShardKey {
             stripe,
             index: ShardIndex::new(usize::from(index))?,
-            digest: Digest(fields.take()?),
+            digest: Digest(reader.read_array()?),
         };
         let (segment_generation_id, sequence) = (
-            u64::from_le_bytes(fields.take()?),
-            u64::from_le_bytes(fields.take()?),
+            u64::from_le_bytes(reader.read_array()?),
+            u64::from_le_bytes(reader.read_array()?),
         );
         Some(Self {
             key,
@@ -266,14 +266,19 @@ impl Tombstone {
 
 /// Encodes a tombstone record, without its stamp. Entries beyond [`TOMBSTONES_PER_RECORD_MAX`] are
 /// ignored.
-pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
+pub fn encode_tombstones(tombstones: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-    let entries = entries.get(..TOMBSTONES_PER_RECORD_MAX).unwrap_or(entries);
-    let encoded_entries: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
+    let tombstones = tombstones
+        .get(..TOMBSTONES_PER_RECORD_MAX)
+        .unwrap_or(tombstones);
+    let encoded_entries: Vec<u8> = tombstones
+        .iter()
+        .flat_map(|tombstone| tombstone.to_bytes())
+        .collect();
     let mut header_data = Vec::with_capacity(64);
     header_data.extend_from_slice(&TOMBSTONE_MAGIC);
     header_data.extend_from_slice(&TOMBSTONE_FORMAT_VERSION.to_le_bytes());
-    header_data.extend_from_slice(&(entries.len() as u16).to_le_bytes());
+    header_data.extend_from_slice(&(tombstones.len() as u16).to_le_bytes());
     header_data.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
     header_data.extend_from_slice(&crc64(&encoded_entries).to_le_bytes());
     header_data.extend_from_slice(&[0; 24]);
@@ -294,12 +299,12 @@ pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
     if crc64(header_data).to_le_bytes() != crc {
         return None;
     }
-    let mut fields = FieldReader(header_data);
-    let magic: [u8; 8] = fields.take()?;
-    let format_version = u16::from_le_bytes(fields.take()?);
-    let entry_count = usize::from(u16::from_le_bytes(fields.take()?));
-    fields.take::<12>()?;
-    let entries_crc = u64::from_le_bytes(fields.take()?);
+    let mut reader = FieldReader(header_data);
+    let magic: [u8; 8] = reader.read_array()?;
+    let format_version = u16::from_le_bytes(reader.read_array()?);
+    let entry_count = usize::from(u16::from_le_bytes(reader.read_array()?));
+    reader.read_array::<12>()?;
+    let entries_crc = u64::from_le_bytes(reader.read_array()?);
     let encoded_entries = record.get(
         BLOCK_TABLE_OFFSET
             ..BLOCK_TABLE_OFFSET.checked_add(entry_count.checked_mul(TOMBSTONE_ENTRY_BYTES)?)?,

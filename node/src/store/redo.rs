@@ -9,8 +9,8 @@
 
 use super::index::{Index, IndexRow};
 use super::record::ShardKey;
-use super::scan::{Entry, ScannedRecord};
-use super::space::State;
+use super::scan::{RecordContent, ScannedRecord};
+use super::space::SpaceState;
 use std::collections::BTreeMap;
 
 /// The index changes for one record.
@@ -27,7 +27,7 @@ pub(super) struct RedoChanges {
     tombstoned_rows: BTreeMap<ShardKey, IndexRow>,
     /// For each tombstone in the record, the generation id of the segment that holds the deleted
     /// copy.
-    tombstoned_generations: Vec<u64>,
+    tombstoned_generation_ids: Vec<u64>,
 }
 
 impl RedoChanges {
@@ -38,10 +38,11 @@ impl RedoChanges {
     ) -> Result<Self, fjall::Error> {
         let mut changes = Self::default();
         match &record.content {
-            Entry::Shard(shard) => {
-                let (key, payload_bytes) = (ShardKey::from(shard), shard.payload_bytes);
+            RecordContent::Shard(shard_header) => {
+                let (key, payload_bytes) =
+                    (ShardKey::from(shard_header), shard_header.payload_bytes);
                 let row = IndexRow {
-                    segment: segment_number,
+                    segment_number,
                     offset: record.offset,
                     payload_bytes,
                     sequence: record.sequence,
@@ -55,7 +56,7 @@ impl RedoChanges {
                     }
                 }
             }
-            Entry::Tombstones(tombstones) => {
+            RecordContent::Tombstones(tombstones) => {
                 for tombstone in tombstones {
                     let row = index
                         .get(&tombstone.key)?
@@ -64,24 +65,24 @@ impl RedoChanges {
                         .tombstoned_rows
                         .extend(row.map(|row| (tombstone.key, row)));
                 }
-                changes.tombstoned_generations.extend(
+                changes.tombstoned_generation_ids.extend(
                     tombstones
                         .iter()
                         .map(|tombstone| tombstone.segment_generation_id),
                 );
             }
-            Entry::Torn(_) => {}
+            RecordContent::Torn(_) => {}
         }
         Ok(changes)
     }
 
     /// Applies the changes to the index, and to the segments' counts of live records and bytes.
-    pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment_number: u32) {
+    pub(super) fn apply<F>(self, index: &Index, state: &mut SpaceState<F>, segment_number: u32) {
         let Self {
             added_row,
             replaced_row,
             tombstoned_rows,
-            tombstoned_generations,
+            tombstoned_generation_ids,
             ..
         } = self;
         replaced_row
@@ -91,8 +92,8 @@ impl RedoChanges {
         added_row
             .iter()
             .for_each(|(_, row)| state.update_live_stats(row, true));
-        if !tombstoned_generations.is_empty() {
-            state.add_tombstone_refs(segment_number, tombstoned_generations.into_iter());
+        if !tombstoned_generation_ids.is_empty() {
+            state.add_tombstone_refs(segment_number, tombstoned_generation_ids.into_iter());
         }
         let removals = tombstoned_rows.into_keys().map(|key| (key, None));
         index.apply_row_changes(removals.chain(added_row.map(|(key, row)| (key, Some(row)))));

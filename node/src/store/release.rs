@@ -57,16 +57,16 @@ impl SegmentTruncator {
                 .collect()
         };
         let free_since_by_generation = std::mem::take(&mut self.0);
-        for (position, (number, generation_id)) in free_segments.into_iter().enumerate() {
+        for (i, (segment_number, generation_id)) in free_segments.into_iter().enumerate() {
             let free_since = free_since_by_generation.get(&generation_id).copied();
             self.0.extend(free_since.map(|time| (generation_id, time)));
-            let should_truncate = position >= retained_count
+            let should_truncate = i >= retained_count
                 && free_since.is_some_and(|time| time.elapsed() >= TRUNCATE_DELAY.scaled());
             if free_since.is_some() && !should_truncate || started_at.elapsed() > PASS_DURATION_MAX
             {
                 continue;
             }
-            let file = match shared.disk.open(&segment_file_name(number)) {
+            let file = match shared.disk.open(&segment_file_name(segment_number)) {
                 Err(error) if is_out_of_descriptors(&error) => return Err(error),
                 // Skip the segment. The error is reported when the segment is next recycled.
                 Err(_) => continue,
@@ -82,7 +82,11 @@ impl SegmentTruncator {
             }
             // The length check also detects segments that were truncated before a restart.
             if shared.disk.length(&file)? <= u64::from(FIRST_RECORD_OFFSET) {
-                shared.space.lock().truncated_segments.insert(number);
+                shared
+                    .space
+                    .lock()
+                    .truncated_segments
+                    .insert(segment_number);
             } else {
                 self.0.entry(generation_id).or_insert(started_at);
             }

@@ -11,9 +11,9 @@ use super::errors::OpenError;
 use super::index::{Index, LogPosition, ROWS_BEFORE_CHECKPOINT, SegmentSummary, UnindexedRange};
 use super::progress::ScanProgress;
 use super::redo::RedoChanges;
-use super::scan::{Entry, ScannedRecord, SegmentScanner};
+use super::scan::{RecordContent, ScannedRecord, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
-use super::space::{Segment, State};
+use super::space::{Segment, SpaceState};
 use crate::disk::{AlignedBuffer, Disk, IoEngine, read_one_range};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -89,17 +89,17 @@ enum ReplayRange {
     FindLogEnd(u32),
 }
 
-pub(super) struct Replay<'a, D: Disk> {
+pub(super) struct LogReplay<'a, D: Disk> {
     disk: &'a D,
     engine: D::IoEngine,
     pub(super) index: Index,
-    pub(super) state: State<D::File>,
+    pub(super) state: SpaceState<D::File>,
     start_position: LogPosition,
     pub(super) torn_record_offsets: Vec<u32>,
     progress: &'a ScanProgress,
 }
 
-impl<'a, D: Disk> Replay<'a, D> {
+impl<'a, D: Disk> LogReplay<'a, D> {
     /// Prepares a replay from the index's checkpoint.
     pub(super) fn new(
         disk: &'a D,
@@ -112,10 +112,10 @@ impl<'a, D: Disk> Replay<'a, D> {
             .map(|segment| segment.header.order)
             .max()
             .unwrap_or(0);
-        let (mut checkpoint, mut summaries) =
-            (index.load_checkpoint()?, index.segment_summaries()?);
-        let mut start_position = checkpoint
-            .map(|checkpoint| checkpoint.position)
+        let (mut checkpoint_marker, mut summaries) =
+            (index.load_checkpoint_marker()?, index.segment_summaries()?);
+        let mut start_position = checkpoint_marker
+            .map(|marker| marker.position)
             .unwrap_or_default();
         if start_position.order > highest_order
             || has_segment_without_summary(disk, &segments, &summaries, start_position)?
@@ -124,7 +124,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 "the shard index's checkpoint is newer than the disk's segments, or omits one of them; rebuilding the index"
             );
             index = index.recreate()?;
-            (checkpoint, summaries, start_position) =
+            (checkpoint_marker, summaries, start_position) =
                 (None, BTreeMap::new(), LogPosition::default());
         }
         let mut segments_without_summary = BTreeSet::new();
@@ -138,7 +138,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 Some(summary) => {
                     segment.live_stats = summary.live_stats;
                     segment
-                        .tombstoned_generations
+                        .tombstoned_generation_ids
                         .extend(summary.generations_referenced_by_tombstones);
                 }
                 None => {
@@ -146,11 +146,11 @@ impl<'a, D: Disk> Replay<'a, D> {
                 }
             }
         }
-        let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
-        let mut state = State::new(segments, start_position.next_sequence);
+        let headers_below_order = checkpoint_marker.and_then(|marker| marker.headers_below_order);
+        let mut state = SpaceState::new(segments, start_position.next_sequence);
         (state.dirty_segments, state.includes_headers_in_checkpoints) =
             (segments_without_summary, headers_below_order.is_some());
-        let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
+        let gap = checkpoint_marker.and_then(|marker| marker.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // Skip the `order` values that the checkpoint already covers. On a full disk, some of them
         // may have been assigned to generations that were never created. If a new generation used
@@ -158,7 +158,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
         Ok(Self {
             disk,
-            engine: disk.engine()?,
+            engine: disk.new_engine()?,
             index,
             state,
             start_position,
@@ -218,7 +218,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         // let the log end with the previous segment. Without an end, the next checkpoint's position
         // would precede all segments. The following startup would then treat them as empty and
         // overwrite them.
-        let fallback_end_segment = headers
+        let fallback_end_header = headers
             .last()
             .copied()
             .filter(|header| header.order < self.start_position.order);
@@ -242,7 +242,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             let end_offset = self.replay_segment(
                 &header,
                 range,
-                segments_remaining == 0 && fallback_end_segment.is_none(),
+                segments_remaining == 0 && fallback_end_header.is_none(),
             )?;
             if range == ReplayRange::Gap {
                 self.state.gap = self
@@ -257,7 +257,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         }
         // Treat the fallback segment as full. It precedes the checkpoint, so a later recovery would
         // not replay records appended to it.
-        Ok(fallback_end_segment
+        Ok(fallback_end_header
             .map(|header| LogEnd {
                 segment_number: header.number,
                 offset: header.segment_bytes,
@@ -266,29 +266,29 @@ impl<'a, D: Disk> Replay<'a, D> {
     }
 
     /// Marks everything from the checkpoint to the end of the log as the gap, for the background
-    /// backfill to scan. Scans only `newest_segment`, to find where the log ends.
+    /// backfill to scan. Scans only `newest_header`, to find where the log ends.
     fn defer_to_backfill(
         &mut self,
-        newest_segment: Option<&SegmentHeader>,
+        newest_header: Option<&SegmentHeader>,
     ) -> Result<Option<LogEnd>, OpenError> {
-        let Some(newest_segment) = newest_segment else {
+        let Some(newest_header) = newest_header else {
             return Ok(None);
         };
-        let start_offset = if newest_segment.order == self.start_position.order {
+        let start_offset = if newest_header.order == self.start_position.order {
             self.start_position.offset
         } else {
             FIRST_RECORD_OFFSET
         };
         let end_offset =
-            self.replay_segment(newest_segment, ReplayRange::FindLogEnd(start_offset), true)?;
+            self.replay_segment(newest_header, ReplayRange::FindLogEnd(start_offset), true)?;
         self.state.gap = Some(UnindexedRange {
             first_order: self.start_position.order,
-            last_order: newest_segment.order,
+            last_order: newest_header.order,
             end_offset,
         });
         self.index.mark_incomplete();
         Ok(Some(LogEnd {
-            segment_number: newest_segment.number,
+            segment_number: newest_header.number,
             offset: end_offset,
         }))
     }
@@ -317,7 +317,7 @@ impl<'a, D: Disk> Replay<'a, D> {
     ) -> Result<u32, OpenError> {
         let file = self.disk.open(&segment_file_name(header.number))?;
         let file_bytes = self.disk.length(&file)?;
-        let mut engine = self.disk.engine()?;
+        let mut engine = self.disk.new_engine()?;
         engine.flush(&file)?;
         let start_offset = match range {
             ReplayRange::AfterCheckpoint(offset) | ReplayRange::FindLogEnd(offset) => {
@@ -336,7 +336,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let mut end_offset = start_offset;
         while let Some(record) = scanner.next_record() {
             self.progress.record_disk_response()?;
-            let is_torn = matches!(record.content, Entry::Torn(_));
+            let is_torn = matches!(record.content, RecordContent::Torn(_));
             if !is_torn {
                 end_offset = record.offset + record.record_bytes;
             }
@@ -383,7 +383,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         header: &SegmentHeader,
         record: &ScannedRecord,
     ) -> Result<(), OpenError> {
-        if let Entry::Torn(key) = &record.content {
+        if let RecordContent::Torn(key) = &record.content {
             let (segment, offset) = (header.number, record.offset);
             tracing::warn!(
                 ?key,
@@ -409,12 +409,13 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     fn write_checkpoint(&mut self, position: LogPosition) -> Result<(), OpenError> {
         let state = &mut self.state;
-        if let Some(checkpoint_snapshot) =
-            self.index.freeze(position, || state.take_checkpoint_meta())
+        if let Some(frozen_rows) = self
+            .index
+            .freeze_recent_rows(position, || state.take_checkpoint_meta())
         {
-            self.index.write(&checkpoint_snapshot)?;
+            self.index.write_checkpoint(&frozen_rows)?;
             (self.state.checkpointed_order, self.state.checkpointed_gap) =
-                (position.order, checkpoint_snapshot.meta.gap);
+                (position.order, frozen_rows.meta.gap);
         }
         Ok(())
     }
@@ -437,9 +438,9 @@ mod tests {
             gap: None,
         };
         index
-            .write(
+            .write_checkpoint(
                 &index
-                    .freeze(LogPosition::default(), make_checkpoint_meta)
+                    .freeze_recent_rows(LogPosition::default(), make_checkpoint_meta)
                     .unwrap(),
             )
             .unwrap();
@@ -453,7 +454,7 @@ mod tests {
         };
         let segments = BTreeMap::from([(0, Segment::new(header))]);
         let progress = ScanProgress::default();
-        let replay = Replay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
+        let replay = LogReplay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
         assert_eq!(replay.state.next_order, 9);
     }
 }

@@ -37,13 +37,13 @@ pub(super) struct ScannedRecord {
     pub(super) offset: u32,
     pub(super) record_bytes: u32,
     pub(super) sequence: u64,
-    pub(super) content: Entry,
+    pub(super) content: RecordContent,
     /// Set for a shard whose payload could not be read for verification.
     pub(super) is_unreadable: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Entry {
+pub(super) enum RecordContent {
     Shard(ShardHeader),
     Tombstones(Vec<Tombstone>),
     /// A shard record whose payload does not match its header.
@@ -64,7 +64,7 @@ pub(super) struct SegmentScanner<'a, E: IoEngine> {
     /// Whether any block at which a record may start is unreadable.
     has_unreadable_blocks: bool,
     verify_payloads: bool,
-    read_window: AlignedBuffer,
+    window_buffer: AlignedBuffer,
     window_start: u32,
     window_bytes: u32,
 }
@@ -81,7 +81,8 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
         let end_offset = u32::try_from(file_bytes)
             .unwrap_or(u32::MAX)
             .min(segment_header.segment_bytes);
-        let read_window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(HEADER_WINDOW_BYTES as usize));
+        let window_buffer =
+            AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(HEADER_WINDOW_BYTES as usize));
         let scan_offset = start_offset.max(FIRST_RECORD_OFFSET);
         let (window_start, window_bytes, last_sequence) = (0, 0, None);
         Self {
@@ -94,7 +95,7 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
             is_tail_unreadable: false,
             has_unreadable_blocks: false,
             verify_payloads,
-            read_window,
+            window_buffer,
             window_start,
             window_bytes,
         }
@@ -108,7 +109,7 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
             .is_some_and(|end| end <= self.end_offset)
         {
             match self.try_decode_record() {
-                Some(record) if matches!(record.content, Entry::Torn(_)) => {
+                Some(record) if matches!(record.content, RecordContent::Torn(_)) => {
                     self.scan_offset += BLOCK_BYTES_U32;
                     return Some(record);
                 }
@@ -136,8 +137,8 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
 
     /// Decodes the record at the current offset, if there is one.
     fn try_decode_record(&mut self) -> Option<ScannedRecord> {
-        let offset = self.scan_offset;
-        let Some(first_block) = self.read_range(offset, BLOCK_BYTES_U32) else {
+        let scan_offset = self.scan_offset;
+        let Some(first_block) = self.read_range(scan_offset, BLOCK_BYTES_U32) else {
             (self.is_tail_unreadable, self.has_unreadable_blocks) = (true, true);
             return None;
         };
@@ -150,11 +151,11 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
             stamp.sequence_number >= self.segment_header.min_sequence,
             |previous_sequence| stamp.sequence_number > previous_sequence,
         );
-        let fits_in_segment = offset
+        let fits_in_segment = scan_offset
             .checked_add(stamp.record_bytes)
             .is_some_and(|end| end <= self.end_offset);
         if stamp.segment_generation != self.segment_header.generation_id
-            || !stamp.matches_offset(offset)
+            || !stamp.matches_offset(scan_offset)
             || !is_in_order
             || !fits_in_segment
         {
@@ -164,25 +165,25 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
         let mut is_unreadable = false;
         let content = match (tombstones, shard_header) {
             (Some(tombstones), _) if record_bytes == BLOCK_BYTES_U32 => {
-                Entry::Tombstones(tombstones)
+                RecordContent::Tombstones(tombstones)
             }
-            (_, Some(shard)) if shard.record_bytes() == record_bytes as usize => {
+            (_, Some(shard_header)) if shard_header.record_bytes() == record_bytes as usize => {
                 let is_intact = if self.verify_payloads {
-                    self.verify_payload(&shard, offset)
+                    self.verify_payload(&shard_header, scan_offset)
                 } else {
                     Some(true)
                 };
                 is_unreadable = is_intact.is_none();
                 if is_intact == Some(false) {
-                    Entry::Torn(ShardKey::from(&shard))
+                    RecordContent::Torn(ShardKey::from(&shard_header))
                 } else {
-                    Entry::Shard(shard)
+                    RecordContent::Shard(shard_header)
                 }
             }
             _ => return None,
         };
         Some(ScannedRecord {
-            offset,
+            offset: scan_offset,
             record_bytes,
             sequence: stamp.sequence_number,
             content,
@@ -210,29 +211,29 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
     }
 
     /// Returns a range of the segment, or `None` if it is unreadable. Reads ahead, and keeps the
-    /// result (the window) in `read_window` for later calls.
+    /// result (the window) in `window_buffer` for later calls.
     fn read_range(&mut self, offset: u32, length: u32) -> Option<&[u8]> {
         let is_in_window =
             offset >= self.window_start && offset + length <= self.window_start + self.window_bytes;
         if !is_in_window {
             let preferred_read_bytes = if self.verify_payloads {
-                self.read_window.len() as u32
+                self.window_buffer.len() as u32
             } else {
                 HEADER_WINDOW_BYTES
             };
             let remaining_bytes = (self.end_offset - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
-            let preferred_read_bytes = preferred_read_bytes.max(length).min(remaining_bytes);
-            self.load_window(offset, preferred_read_bytes)
+            let read_bytes = preferred_read_bytes.max(length).min(remaining_bytes);
+            self.load_window(offset, read_bytes)
                 .or_else(|| self.load_window(offset, length))?;
         }
         let offset_in_window = (offset - self.window_start) as usize;
-        self.read_window
+        self.window_buffer
             .get(offset_in_window..offset_in_window + length as usize)
     }
 
     fn load_window(&mut self, offset: u32, length: u32) -> Option<()> {
         self.window_bytes = 0;
-        let buffer = self.read_window.get_mut(..length as usize)?;
+        let buffer = self.window_buffer.get_mut(..length as usize)?;
         match read_one_range(self.engine, self.file, u64::from(offset), buffer) {
             Ok(()) => {
                 (self.window_start, self.window_bytes) = (offset, length);

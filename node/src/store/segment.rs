@@ -45,8 +45,8 @@ pub struct SegmentHeader {
     pub number: u32,
 }
 
-pub fn segment_file_name(number: u32) -> String {
-    format!("{FILE_PREFIX}{number:08}")
+pub fn segment_file_name(segment_number: u32) -> String {
+    format!("{FILE_PREFIX}{segment_number:08}")
 }
 
 /// Parses the segment number from a file name.
@@ -93,17 +93,17 @@ impl SegmentHeader {
         if crc64(body).to_le_bytes() != crc {
             return None;
         }
-        let mut fields = FieldReader(body);
-        let magic: [u8; 8] = fields.take()?;
-        let version = u16::from_le_bytes(fields.take()?);
-        fields.take::<6>()?;
+        let mut reader = FieldReader(body);
+        let magic: [u8; 8] = reader.read_array()?;
+        let version = u16::from_le_bytes(reader.read_array()?);
+        reader.read_array::<6>()?;
         let header = Self {
-            generation_id: u64::from_le_bytes(fields.take()?),
-            order: u64::from_le_bytes(fields.take()?),
-            min_sequence: u64::from_le_bytes(fields.take()?),
-            disk_generation: u64::from_le_bytes(fields.take()?),
-            segment_bytes: u32::from_le_bytes(fields.take()?),
-            number: u32::from_le_bytes(fields.take()?),
+            generation_id: u64::from_le_bytes(reader.read_array()?),
+            order: u64::from_le_bytes(reader.read_array()?),
+            min_sequence: u64::from_le_bytes(reader.read_array()?),
+            disk_generation: u64::from_le_bytes(reader.read_array()?),
+            segment_bytes: u32::from_le_bytes(reader.read_array()?),
+            number: u32::from_le_bytes(reader.read_array()?),
         };
         (magic == MAGIC && version == FORMAT_VERSION).then_some(header)
     }
@@ -126,7 +126,7 @@ impl SegmentHeader {
     ///
     /// If a file has no valid copy, its result is `Ok(None)`. But if one of its copies was
     /// unreadable, the result is the read error, because that copy may be intact.
-    pub(super) fn read<E: IoEngine>(
+    pub(super) fn read_from_files<E: IoEngine>(
         engine: &mut E,
         files: &[E::File],
     ) -> Vec<io::Result<Option<Self>>> {
@@ -144,15 +144,15 @@ impl SegmentHeader {
             })
             .collect();
         engine.read(&mut reads);
-        let select_newest_header = |copy_locations: &mut [Read<'_, E::File>]| {
-            let successful_reads = copy_locations.iter().filter(|copy| copy.result.is_ok());
+        let select_newest_header = |copy_reads: &mut [Read<'_, E::File>]| {
+            let successful_reads = copy_reads.iter().filter(|read| read.result.is_ok());
             let newest_valid_header = successful_reads
-                .filter_map(|copy| Self::from_bytes(copy.buffer))
+                .filter_map(|read| Self::from_bytes(read.buffer))
                 .max_by_key(|header| header.order);
-            let errors = copy_locations
+            let read_errors = copy_reads
                 .iter_mut()
-                .filter_map(|copy| std::mem::replace(&mut copy.result, Ok(())).err());
-            match errors
+                .filter_map(|read| std::mem::replace(&mut read.result, Ok(())).err());
+            match read_errors
                 .filter(|error| error.kind() != ErrorKind::UnexpectedEof)
                 .last()
             {

@@ -66,7 +66,7 @@ impl DiskHealth {
         self.poison_reason.get().is_some()
     }
 
-    pub(super) fn reason(&self) -> Option<&str> {
+    pub(super) fn poison_reason(&self) -> Option<&str> {
         self.poison_reason.get().map(String::as_str)
     }
 
@@ -92,7 +92,7 @@ impl DiskHealth {
 
 /// The disk's directory was removed, unmounted or replaced after the disk was opened.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SuperblockError {
+pub(super) enum DirectoryChangedError {
     #[error(
         "the disk's superblock file was replaced while the disk was open: expected {expected:?}, found {actual:?}"
     )]
@@ -107,18 +107,18 @@ pub(super) enum SuperblockError {
 impl<D: Disk> SharedDiskState<D> {
     /// Checks that the directory is still the one that was opened, using the superblock's inode and
     /// link count.
-    pub(super) fn check_dir_unchanged(&self) -> Result<(), SuperblockError> {
+    pub(super) fn check_dir_unchanged(&self) -> Result<(), DirectoryChangedError> {
         match self.disk.identity(SUPERBLOCK_FILE_NAME) {
             Ok(identity)
                 if identity == self.superblock_file.file_identity && identity.link_count == 1 =>
             {
                 Ok(())
             }
-            Ok(identity) => Err(SuperblockError::Replaced {
+            Ok(identity) => Err(DirectoryChangedError::Replaced {
                 actual: identity,
                 expected: self.superblock_file.file_identity,
             }),
-            Err(error) => Err(SuperblockError::Missing(error)),
+            Err(error) => Err(DirectoryChangedError::Missing(error)),
         }
     }
 
@@ -208,9 +208,9 @@ impl<D: Disk> SharedDiskState<D> {
     /// been recycled. While the index is being rebuilt, the shard may exist anyway, so the error is
     /// the retryable `Overloaded` instead.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let index_generation = self.index.rebuild_generation();
-        match self.locate_indexed(key) {
-            Err(ShardError::NotFound) if !self.index.was_complete_since(index_generation) => {
+        let rebuild_generation = self.index.rebuild_generation();
+        match self.locate_ignoring_rebuild(key) {
+            Err(ShardError::NotFound) if !self.index.was_complete_since(rebuild_generation) => {
                 Err(ShardError::Overloaded)
             }
             result => result,
@@ -219,12 +219,16 @@ impl<D: Disk> SharedDiskState<D> {
 
     /// Like `locate`, but trusts the index even while it is being rebuilt. `NotFound` then does not
     /// prove that the shard is absent.
-    pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let row = self.health.timers.lookups.time(|| self.index.get(key));
+    pub(super) fn locate_ignoring_rebuild(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
+        let row = self
+            .health
+            .timers
+            .index_lookups
+            .measure(|| self.index.get(key));
         let row = row
             .map_err(|error| self.handle_index_error(&error))?
             .ok_or(ShardError::NotFound)?;
-        match self.space.lock().segments.get(&row.segment) {
+        match self.space.lock().segments.get(&row.segment_number) {
             Some(segment) if row.sequence < segment.header.min_sequence => {
                 Err(ShardError::NotFound)
             }

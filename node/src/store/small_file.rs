@@ -19,7 +19,7 @@ pub(super) fn replace_atomically<D: Disk>(
     for (dest, byte) in blocks.iter_mut().zip(bytes) {
         *dest = *byte;
     }
-    let mut engine = disk.engine()?;
+    let mut engine = disk.new_engine()?;
     engine.write(&file, 0, &[&*blocks])?;
     engine.flush(&file)?;
     disk.rename(temp_name, name)?;

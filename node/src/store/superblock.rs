@@ -38,7 +38,7 @@ pub struct Superblock {
     pub node: NodeId,
     /// A random id that is chosen when the disk is created and never changes. The disk's segments
     /// and index carry the same value.
-    pub generation: u64,
+    pub disk_generation: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
 }
@@ -61,7 +61,7 @@ impl Superblock {
         body.extend_from_slice(&self.cluster.0);
         body.extend_from_slice(&self.disk_id.0.to_le_bytes());
         body.extend_from_slice(&self.node.0.to_le_bytes());
-        body.extend_from_slice(&self.generation.to_le_bytes());
+        body.extend_from_slice(&self.disk_generation.to_le_bytes());
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
         body.extend_from_slice(&[0; 4]);
         body.extend_from_slice(&crc64(&body).to_le_bytes());
@@ -79,17 +79,17 @@ impl Superblock {
         if crc64(body).to_le_bytes() != crc || !body.starts_with(&MAGIC) {
             return Ok(None);
         }
-        let mut fields = FieldReader(body);
+        let mut reader = FieldReader(body);
         let mut parse_fields = || {
-            fields.take::<8>()?;
-            let version = u16::from_le_bytes(fields.take()?);
-            fields.take::<6>()?;
+            reader.read_array::<8>()?;
+            let version = u16::from_le_bytes(reader.read_array()?);
+            reader.read_array::<6>()?;
             let superblock = Self {
-                cluster: ClusterId(fields.take()?),
-                disk_id: DiskId(u32::from_le_bytes(fields.take()?)),
-                node: NodeId(u32::from_le_bytes(fields.take()?)),
-                generation: u64::from_le_bytes(fields.take()?),
-                segment_bytes: u32::from_le_bytes(fields.take()?),
+                cluster: ClusterId(reader.read_array()?),
+                disk_id: DiskId(u32::from_le_bytes(reader.read_array()?)),
+                node: NodeId(u32::from_le_bytes(reader.read_array()?)),
+                disk_generation: u64::from_le_bytes(reader.read_array()?),
+                segment_bytes: u32::from_le_bytes(reader.read_array()?),
             };
             Some((version, superblock))
         };
@@ -145,7 +145,7 @@ pub(super) fn create<D: Disk>(
     for (dest, byte) in block.iter_mut().zip(superblock.to_bytes()) {
         *dest = byte;
     }
-    let mut engine = disk.engine()?;
+    let mut engine = disk.new_engine()?;
     engine.write(&file, 0, &[&*block; COPY_COUNT])?;
     engine.flush(&file)?;
     disk.flush_dir()?;
@@ -196,7 +196,7 @@ fn read_first_valid_copy<D: Disk>(
     disk: &D,
     file: &D::File,
 ) -> Result<Option<Superblock>, OpenError> {
-    let mut engine = disk.engine()?;
+    let mut engine = disk.new_engine()?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let mut read_error = None;
     for copy_index in 0..COPY_COUNT {

@@ -15,7 +15,7 @@ const CONCURRENT_OPS_MAX: usize = 2;
 /// Times one kind of operation. Up to [`CONCURRENT_OPS_MAX`] operations may run at once.
 #[derive(Default)]
 pub(super) struct OpTimer {
-    latencies: Histogram,
+    latency_histogram: Histogram,
     /// Start times of the operations in progress, from [`now_ms`]. Each operation claims one
     /// element, and 0 marks an unused element.
     start_times_ms: [AtomicU64; CONCURRENT_OPS_MAX],
@@ -26,25 +26,25 @@ fn now_ms() -> u64 {
 }
 
 impl OpTimer {
-    pub(super) fn time<T>(&self, operation: impl FnOnce() -> T) -> T {
+    pub(super) fn measure<T>(&self, operation: impl FnOnce() -> T) -> T {
         let now = now_ms();
-        let try_claim = |started_ms: &&AtomicU64| {
-            started_ms
+        let try_claim = |start_time_ms: &&AtomicU64| {
+            start_time_ms
                 .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok()
         };
         let claimed_start_time = self.start_times_ms.iter().find(try_claim);
         let started_at = Instant::now();
         let result = operation();
-        self.latencies.record(started_at.elapsed());
-        if let Some(started_ms) = claimed_start_time {
-            started_ms.store(0, Ordering::Relaxed);
+        self.latency_histogram.record(started_at.elapsed());
+        if let Some(start_time_ms) = claimed_start_time {
+            start_time_ms.store(0, Ordering::Relaxed);
         }
         result
     }
 
     pub(super) fn latencies(&self) -> HistogramSnapshot {
-        self.latencies.snapshot()
+        self.latency_histogram.snapshot()
     }
 
     /// Returns the age of the oldest operation in progress.
@@ -52,11 +52,11 @@ impl OpTimer {
         let start_times = self
             .start_times_ms
             .iter()
-            .map(|started_ms| started_ms.load(Ordering::Relaxed))
-            .filter(|started_ms| *started_ms > 0);
+            .map(|start_time_ms| start_time_ms.load(Ordering::Relaxed))
+            .filter(|start_time_ms| *start_time_ms > 0);
         start_times
             .min()
-            .map_or(0, |started_ms| now_ms().saturating_sub(started_ms))
+            .map_or(0, |start_time_ms| now_ms().saturating_sub(start_time_ms))
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) struct DiskTimers {
     pub(super) flushes: OpTimer,
     pub(super) reads: OpTimer,
     /// Lookups in the shard index, which is stored on the same disk.
-    pub(super) lookups: OpTimer,
+    pub(super) index_lookups: OpTimer,
     /// Time spent waiting for zeroed space or for a new segment.
     pub(super) space_waits: OpTimer,
     pub(super) error_count: AtomicU64,
@@ -79,7 +79,7 @@ impl DiskTimers {
             &self.writes,
             &self.flushes,
             &self.reads,
-            &self.lookups,
+            &self.index_lookups,
             &self.space_waits,
         ];
         timers
@@ -111,10 +111,10 @@ mod tests {
     fn hung_operation_is_visible_before_it_finishes() {
         let timers = DiskTimers::default();
         assert_eq!(timers.oldest_operation_age_ms(), 0);
-        let oldest_age_ms = timers.flushes.time(|| {
+        let oldest_age_ms = timers.flushes.measure(|| {
             std::thread::sleep(Duration::from_millis(20));
             // Another operation finishing does not hide the one in progress.
-            timers.flushes.time(|| {});
+            timers.flushes.measure(|| {});
             timers.oldest_operation_age_ms()
         });
         assert!(oldest_age_ms >= 19, "{oldest_age_ms}");

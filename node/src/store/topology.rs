@@ -42,7 +42,7 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
             return Err(ErrorKind::InvalidData.into());
         }
         let mut bytes = AlignedBuffer::zeroed(file_bytes);
-        read_one_range(&mut disk.engine()?, &file, 0, &mut bytes)?;
+        read_one_range(&mut disk.new_engine()?, &file, 0, &mut bytes)?;
         decode(&bytes).ok_or_else(|| io::Error::from(ErrorKind::InvalidData))
     };
     let result: io::Result<Topology> = try_read();
@@ -61,13 +61,13 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
 }
 
 fn decode(bytes: &[u8]) -> Option<Topology> {
-    let mut fields = FieldReader(bytes);
-    let magic: [u8; 8] = fields.take()?;
+    let mut reader = FieldReader(bytes);
+    let magic: [u8; 8] = reader.read_array()?;
     let (body_len, crc) = (
-        u32::from_le_bytes(fields.take()?),
-        u64::from_le_bytes(fields.take()?),
+        u32::from_le_bytes(reader.read_array()?),
+        u64::from_le_bytes(reader.read_array()?),
     );
-    let body = fields
+    let body = reader
         .0
         .get(..body_len as usize)
         .filter(|body| magic == MAGIC && crc64(body) == crc)?;

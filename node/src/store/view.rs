@@ -20,7 +20,11 @@ pub(super) trait ErasedDiskState: ShardInventory {
     fn shard_capacity_bytes(&self) -> u64;
     fn io_mode(&self) -> IoMode;
     fn damaged_keys(&self) -> Vec<ShardKey>;
-    fn list_copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError>;
+    fn list_copies(
+        &self,
+        after_key: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
     fn save_metadata_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
     fn save_topology(&self, topology: &Topology) -> io::Result<()>;
@@ -48,15 +52,19 @@ impl<D: Disk> ErasedDiskState for Arc<SharedDiskState<D>> {
     fn damaged_keys(&self) -> Vec<ShardKey> {
         self.index.damaged_keys()
     }
-    fn list_copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError> {
-        let index_generation = self.index.rebuild_generation();
+    fn list_copies(
+        &self,
+        after_key: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, ShardError> {
+        let rebuild_generation = self.index.rebuild_generation();
         let page = self
             .index
-            .list_copies(cursor, limit)
+            .list_copies(after_key, limit)
             .map_err(|error| self.handle_index_error(&error))?;
         // Never return a page from an incomplete index: the caller would treat the unlisted shards
         // as lost.
-        if self.index.was_complete_since(index_generation) {
+        if self.index.was_complete_since(rebuild_generation) {
             Ok(page)
         } else {
             Err(ShardError::Overloaded)

@@ -24,7 +24,7 @@ pub fn retry_while_overloaded<T>(
                     "the disk still returned Overloaded after the index rebuild timeout"
                 );
             }
-            response => return response,
+            result => return result,
         }
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -39,13 +39,13 @@ pub fn retry_until_rebuilt<T>(
     retry_while_overloaded(|| {
         let is_rebuild_over =
             || disk_store.is_poisoned() || disk_store.rebuild_progress().is_none();
-        let response = if is_rebuild_over() {
+        let result = if is_rebuild_over() {
             operation()
         } else {
             Err(ShardError::Overloaded)
         };
         if is_rebuild_over() {
-            response
+            result
         } else {
             Err(ShardError::Overloaded)
         }

@@ -8,8 +8,9 @@ use crate::damaged::{
     flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_overloaded,
 };
 use crate::support::{
-    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, key, open,
-    open_with_backfill, start_shard_write, test_disk_settings, verify_on_disk, wait,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, fetch_and_check,
+    open_disk_store, open_with_backfill, recv_with_timeout, shard_key, start_shard_write,
+    test_disk_settings, verify_on_disk,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ const SEGMENT_COUNT: u64 = 40;
 const SHARD_COUNT: u64 = 24;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum ModelStep {
     Store(Vec<u64>),
     Delete(Vec<u64>),
     /// A clean close and reopen, keeping or deleting the index.
@@ -48,7 +49,7 @@ enum Step {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum ShardState {
+enum ExpectedShardState {
     Present,
     Absent,
     /// Not acknowledged before the power cut.
@@ -58,7 +59,7 @@ enum ShardState {
 struct ModelTest {
     fixture: DiskFixture,
     disk_store: Option<TestStore>,
-    expected_shard_states: BTreeMap<u64, ShardState>,
+    expected_shard_states: BTreeMap<u64, ExpectedShardState>,
     saved_index_copy_dir: Option<PathBuf>,
     index_copy_count: u32,
     feature_level: Level,
@@ -70,7 +71,7 @@ fn file_length(path: &Path) -> u64 {
     path.metadata().unwrap().len()
 }
 
-fn shard_size(shard_number: u64) -> usize {
+fn payload_bytes_of(shard_number: u64) -> usize {
     [64, 3904, 20_032, 60_032][(shard_number % 4) as usize]
 }
 
@@ -83,13 +84,13 @@ impl ModelTest {
         )
         .unwrap();
         disk_store.set_feature_level(feature_level);
-        let shards = (0..SHARD_COUNT)
-            .map(|number| (number, ShardState::Absent))
+        let expected_shard_states = (0..SHARD_COUNT)
+            .map(|number| (number, ExpectedShardState::Absent))
             .collect();
         Self {
             fixture,
             disk_store: Some(disk_store),
-            expected_shard_states: shards,
+            expected_shard_states,
             saved_index_copy_dir: None,
             index_copy_count: 0,
             feature_level,
@@ -121,22 +122,22 @@ impl ModelTest {
             .map(|number| {
                 (
                     *number,
-                    start_shard_write(self.disk_store(), *number, shard_size(*number)),
+                    start_shard_write(self.disk_store(), *number, payload_bytes_of(*number)),
                 )
             })
             .collect()
     }
 
-    fn apply_step(&mut self, step: &Step) {
+    fn apply_step(&mut self, step: &ModelStep) {
         match step {
-            Step::Store(numbers) => {
-                for (number, result_receiver) in self.start_shard_writes(numbers) {
-                    let first_result = wait(&result_receiver);
+            ModelStep::Store(shard_numbers) => {
+                for (shard_number, result_receiver) in self.start_shard_writes(shard_numbers) {
+                    let first_result = recv_with_timeout(&result_receiver);
                     let retry_write = || {
-                        wait(&start_shard_write(
+                        recv_with_timeout(&start_shard_write(
                             self.disk_store(),
-                            number,
-                            shard_size(number),
+                            shard_number,
+                            payload_bytes_of(shard_number),
                         ))
                     };
                     let result = if first_result == Err(ShardError::Overloaded) {
@@ -146,22 +147,25 @@ impl ModelTest {
                     };
                     assert_eq!(result, Ok(()));
                     self.expected_shard_states
-                        .insert(number, ShardState::Present);
+                        .insert(shard_number, ExpectedShardState::Present);
                 }
             }
-            Step::Delete(numbers) => {
-                let keys: Vec<_> = numbers
+            ModelStep::Delete(shard_numbers) => {
+                let keys: Vec<_> = shard_numbers
                     .iter()
-                    .map(|number| key(*number, shard_size(*number)))
+                    .map(|number| shard_key(*number, payload_bytes_of(*number)))
                     .collect();
                 assert_eq!(
-                    retry_while_overloaded(|| delete(self.disk_store(), keys.clone())),
+                    retry_while_overloaded(|| delete_keys(self.disk_store(), keys.clone())),
                     Ok(())
                 );
-                self.expected_shard_states
-                    .extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
+                self.expected_shard_states.extend(
+                    shard_numbers
+                        .iter()
+                        .map(|number| (*number, ExpectedShardState::Absent)),
+                );
             }
-            Step::Reopen { keep_index } => {
+            ModelStep::Reopen { keep_index } => {
                 self.disk_store = None;
                 if *keep_index {
                     self.save_index_copy();
@@ -170,12 +174,12 @@ impl ModelTest {
                 }
                 self.disk_store = self.open_store();
             }
-            Step::CorruptIndex {
+            ModelStep::CorruptIndex {
                 file_choice,
                 offset,
-                is_disk_open: is_open,
-            } => self.corrupt_index(*file_choice, *offset, *is_open),
-            Step::PowerCut {
+                is_disk_open,
+            } => self.corrupt_index(*file_choice, *offset, *is_disk_open),
+            ModelStep::PowerCut {
                 in_flight_shards,
                 seed,
                 use_stale_index,
@@ -185,16 +189,16 @@ impl ModelTest {
 
     fn corrupt_index(&mut self, file_choice: usize, offset: u64, is_disk_open: bool) {
         self.disk_store = None;
-        let dir = self.fixture.index_dir();
+        let index_dir = self.fixture.index_dir();
         // Ignore errors: the flush fails if the index still has undetected damage from an earlier
         // step.
-        let _ = flush_memtables(&dir, &["rows", "meta"]);
+        let _ = flush_memtables(&index_dir, &["rows", "meta"]);
         let store_opened_before_damage = if is_disk_open {
             self.open_store()
         } else {
             None
         };
-        let files: Vec<_> = list_files(&dir)
+        let files: Vec<_> = list_files(&index_dir)
             .into_iter()
             .filter(|path| file_length(path) > 0)
             .collect();
@@ -221,16 +225,16 @@ impl ModelTest {
         });
         let pending_writes = self.start_shard_writes(in_flight_shards);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
-        for (number, result_receiver) in &pending_writes {
+        for (shard_number, result_receiver) in &pending_writes {
             let is_acknowledged = result_receiver.try_recv() == Ok(Ok(()));
             let state = self
                 .expected_shard_states
-                .entry(*number)
-                .or_insert(ShardState::Absent);
+                .entry(*shard_number)
+                .or_insert(ExpectedShardState::Absent);
             *state = match *state {
-                _ if is_acknowledged => ShardState::Present,
-                ShardState::Present => ShardState::Present,
-                _ => ShardState::Unknown,
+                _ if is_acknowledged => ExpectedShardState::Present,
+                ExpectedShardState::Present => ExpectedShardState::Present,
+                _ => ExpectedShardState::Unknown,
             };
         }
         let stale_index_dir = self
@@ -244,29 +248,29 @@ impl ModelTest {
 
     fn assert_store_matches_model(&mut self) {
         let mut present_count = 0;
-        for (number, state) in &mut self.expected_shard_states {
+        for (shard_number, state) in &mut self.expected_shard_states {
             let disk_store = self.disk_store.as_ref().unwrap();
-            let payload_bytes = shard_size(*number);
+            let payload_bytes = payload_bytes_of(*shard_number);
             let result = retry_until_rebuilt(disk_store, || {
-                fetch_and_check(disk_store, *number, payload_bytes)
+                fetch_and_check(disk_store, *shard_number, payload_bytes)
             });
             assert_eq!(
                 retry_until_rebuilt(disk_store, || verify_on_disk(
                     disk_store,
-                    *number,
+                    *shard_number,
                     payload_bytes
                 )),
                 result
             );
             let expected = match (*state, result) {
-                (ShardState::Present, _) | (ShardState::Unknown, Ok(())) => Ok(()),
+                (ExpectedShardState::Present, _) | (ExpectedShardState::Unknown, Ok(())) => Ok(()),
                 _ => Err(ShardError::NotFound),
             };
-            assert_eq!(result, expected, "shard {number}, which is {state:?}");
+            assert_eq!(result, expected, "shard {shard_number}, which is {state:?}");
             *state = if result.is_ok() {
-                ShardState::Present
+                ExpectedShardState::Present
             } else {
-                ShardState::Absent
+                ExpectedShardState::Absent
             };
             present_count += u64::from(result.is_ok());
         }
@@ -279,24 +283,25 @@ impl ModelTest {
     /// Checks that paging through the index lists exactly the present shards.
     fn assert_listing_matches_model(&self) {
         let mut listed_keys = Vec::new();
-        let mut cursor = None;
+        let mut after_key = None;
         loop {
             let page = retry_until_rebuilt(self.disk_store(), || {
-                self.disk_store().list_copies(cursor, 3)
+                self.disk_store().list_copies(after_key, 3)
             })
             .unwrap();
             listed_keys.extend(page.copies.iter().map(|copy| copy.key));
-            cursor = page.next;
-            if cursor.is_none() {
+            after_key = page.next_cursor;
+            if after_key.is_none() {
                 break;
             }
         }
-        let is_present = |(_, state): &(&u64, &ShardState)| matches!(state, ShardState::Present);
+        let is_present =
+            |(_, state): &(&u64, &ExpectedShardState)| matches!(state, ExpectedShardState::Present);
         let present_keys = self
             .expected_shard_states
             .iter()
             .filter(is_present)
-            .map(|(number, _)| key(*number, shard_size(*number)));
+            .map(|(number, _)| shard_key(*number, payload_bytes_of(*number)));
         let mut present_keys: Vec<_> = present_keys.collect();
         present_keys.sort_unstable();
         assert_eq!(listed_keys, present_keys);
@@ -313,14 +318,14 @@ fn shard_numbers_strategy() -> impl Strategy<Value = Vec<u64>> {
     prop::collection::vec(0..SHARD_COUNT, 1..8)
 }
 
-fn step_strategy() -> impl Strategy<Value = Step> {
+fn step_strategy() -> impl Strategy<Value = ModelStep> {
     prop_oneof![
-        5 => shard_numbers_strategy().prop_map(Step::Store),
-        2 => shard_numbers_strategy().prop_map(Step::Delete),
-        1 => any::<bool>().prop_map(|keep_index| Step::Reopen { keep_index }),
-        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_choice: file, offset, is_disk_open: open }),
+        5 => shard_numbers_strategy().prop_map(ModelStep::Store),
+        2 => shard_numbers_strategy().prop_map(ModelStep::Delete),
+        1 => any::<bool>().prop_map(|keep_index| ModelStep::Reopen { keep_index }),
+        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| ModelStep::CorruptIndex { file_choice: file, offset, is_disk_open: open }),
         2 => (shard_numbers_strategy(), any::<u64>(), any::<bool>())
-            .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight_shards: in_flight, seed, use_stale_index: stale_index }),
+            .prop_map(|(in_flight, seed, stale_index)| ModelStep::PowerCut { in_flight_shards: in_flight, seed, use_stale_index: stale_index }),
     ]
 }
 
@@ -349,7 +354,7 @@ proptest! {
         let disk_settings = test_disk_settings(SEGMENT_BYTES, SEGMENT_COUNT);
         let store_under_test = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         for number in 0..SHARD_COUNT {
-            prop_assert_eq!(wait(&start_shard_write(&store_under_test, number, shard_size(number))), Ok(()));
+            prop_assert_eq!(recv_with_timeout(&start_shard_write(&store_under_test, number, payload_bytes_of(number))), Ok(()));
         }
         fixture.disk.corrupt_file(&segment_file_name(0), |contents| {
             for (offset, bytes, fill_byte) in &corruptions {
@@ -360,17 +365,17 @@ proptest! {
         let store_under_test = if should_rebuild_index {
             drop(store_under_test);
             fixture.cut_power(0, None);
-            open(fixture.disk.clone(), disk_settings).unwrap()
+            open_disk_store(fixture.disk.clone(), disk_settings).unwrap()
         } else {
             store_under_test
         };
         for number in 0..SHARD_COUNT {
             // `fetch_and_check` verifies the bytes that it reads.
-            let result = fetch_and_check(&store_under_test, number, shard_size(number));
+            let result = fetch_and_check(&store_under_test, number, payload_bytes_of(number));
             prop_assert!(matches!(result, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", result);
             if result.is_err() {
-                prop_assert_eq!(wait(&start_shard_write(&store_under_test, number, shard_size(number))), Ok(()));
-                prop_assert_eq!(fetch_and_check(&store_under_test, number, shard_size(number)), Ok(()));
+                prop_assert_eq!(recv_with_timeout(&start_shard_write(&store_under_test, number, payload_bytes_of(number))), Ok(()));
+                prop_assert_eq!(fetch_and_check(&store_under_test, number, payload_bytes_of(number)), Ok(()));
             }
         }
     }

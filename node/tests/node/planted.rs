@@ -3,7 +3,7 @@
 //! lose acknowledged shards. Without a bug, it must lose none.
 
 use crate::support::{
-    DiskFixture, create_disk_store, fetch_and_check, open, run_in_subprocess, store,
+    DiskFixture, create_disk_store, fetch_and_check, open_disk_store, run_in_subprocess, store,
     test_disk_settings,
 };
 use tenfour_types::bugs::{Bug, plant};
@@ -27,7 +27,7 @@ fn power_cut_subprocess() {
         .after_power_cut(0, &fixture.dir.path().join("index-after"));
     drop(disk_store);
     plant(None);
-    let disk_store = open(disk, settings).unwrap();
+    let disk_store = open_disk_store(disk, settings).unwrap();
     let lost_count = stored_shard_numbers
         .into_iter()
         .filter(|number| fetch_and_check(&disk_store, *number, SHARD_BYTES).is_err())

@@ -33,20 +33,25 @@ pub fn test_payload(seed: u64, payload_bytes: usize) -> Vec<u8> {
     buffer
 }
 
-pub fn test_shard_header(shard_number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
-    let stripe = StripeId {
+pub fn test_shard_header(shard_number: u64, payload: &[u8], disk: DiskId) -> ShardHeader {
+    let stripe_id = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(5),
         counter: shard_number,
     };
-    let index = ShardIndex::new((shard_number % 14) as usize).unwrap();
-    let digest = shard_digest(stripe, index, payload.len() as u32, &block_sums(payload));
+    let shard_index = ShardIndex::new((shard_number % 14) as usize).unwrap();
+    let digest = shard_digest(
+        stripe_id,
+        shard_index,
+        payload.len() as u32,
+        &block_sums(payload),
+    );
     ShardHeader {
-        stripe,
-        index,
+        stripe: stripe_id,
+        index: shard_index,
         payload_bytes: payload.len() as u32,
         epoch: Epoch(1),
-        disk: disk_id,
+        disk,
         digest,
     }
 }
@@ -82,7 +87,7 @@ pub fn build_verified_record(
     }
 }
 
-pub fn key(shard_number: u64, shard_bytes: usize) -> ShardKey {
+pub fn shard_key(shard_number: u64, shard_bytes: usize) -> ShardKey {
     ShardKey::from(&test_shard_header(
         shard_number,
         &test_payload(shard_number, shard_bytes),
@@ -107,7 +112,7 @@ pub fn create_disk_store<D: Disk>(disk: D, settings: DiskSettings) -> Result<Tes
     DiskStore::create(disk, settings, Arc::new(|_| {}))
 }
 
-pub fn open<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenError> {
+pub fn open_disk_store<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenError> {
     DiskStore::open(disk, settings, Arc::new(|_| {}))
 }
 
@@ -127,7 +132,7 @@ pub fn open_with_backfill<D: Disk>(
     )
 }
 
-pub fn wait<T>(receiver: &Receiver<T>) -> T {
+pub fn recv_with_timeout<T>(receiver: &Receiver<T>) -> T {
     receiver
         .recv_timeout(Duration::from_secs(15))
         .expect("timed out waiting for a response")
@@ -155,30 +160,34 @@ pub fn store(
     shard_number: u64,
     shard_bytes: usize,
 ) -> Result<(), ShardError> {
-    wait(&start_shard_write(disk_store, shard_number, shard_bytes))
+    recv_with_timeout(&start_shard_write(disk_store, shard_number, shard_bytes))
 }
 
 pub fn fetch_range(
     disk_store: &TestStore,
     key: ShardKey,
     offset: u32,
-    bytes: u32,
+    length: u32,
 ) -> Result<Vec<u8>, ShardError> {
     let (sender, receiver) = channel();
-    let fetch_buffer = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
+    let fetch_buffer = AlignedBuffer::zeroed(fetch_buffer_bytes(length as usize));
     let on_complete =
         move |result: Result<FetchedBlocks<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
             let data = result
-                .map(|fetched| fetched.memory[fetched.range].to_vec())
+                .map(|fetched| fetched.buffer[fetched.buffer_range].to_vec())
                 .map_err(|(_, error)| error);
             drop(sender.send(data));
         };
     disk_store.fetch(
-        FetchRange { key, offset, bytes },
+        FetchRange {
+            key,
+            offset,
+            bytes: length,
+        },
         fetch_buffer,
         Box::new(on_complete),
     );
-    wait(&receiver)
+    recv_with_timeout(&receiver)
 }
 
 /// Fetches a whole shard and checks its contents.
@@ -189,7 +198,7 @@ pub fn fetch_and_check(
 ) -> Result<(), ShardError> {
     let data = fetch_range(
         disk_store,
-        key(shard_number, shard_bytes),
+        shard_key(shard_number, shard_bytes),
         0,
         shard_bytes as u32,
     )?;
@@ -205,7 +214,7 @@ pub fn verify_on_disk(
     shard_number: u64,
     shard_bytes: usize,
 ) -> Result<(), ShardError> {
-    wait(&start_verify(disk_store, shard_number, shard_bytes))
+    recv_with_timeout(&start_verify(disk_store, shard_number, shard_bytes))
 }
 
 pub fn start_verify(
@@ -215,7 +224,7 @@ pub fn start_verify(
 ) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
     disk_store.verify(
-        key(shard_number, shard_bytes),
+        shard_key(shard_number, shard_bytes),
         Box::new(move |result| {
             let _ = sender.send(result);
         }),
@@ -223,7 +232,7 @@ pub fn start_verify(
     receiver
 }
 
-pub fn delete(disk_store: &TestStore, keys: Vec<ShardKey>) -> Result<(), ShardError> {
+pub fn delete_keys(disk_store: &TestStore, keys: Vec<ShardKey>) -> Result<(), ShardError> {
     let (sender, receiver) = channel();
     disk_store.delete(
         keys,
@@ -231,7 +240,7 @@ pub fn delete(disk_store: &TestStore, keys: Vec<ShardKey>) -> Result<(), ShardEr
             let _ = sender.send(result.map(drop));
         }),
     );
-    wait(&receiver)
+    recv_with_timeout(&receiver)
 }
 
 /// An empty in-memory disk, with a temporary directory for the index.
@@ -310,14 +319,14 @@ pub fn remove_dir_with_retries(dir: &Path) {
 /// resource limits. Returns the test's standard output.
 pub fn run_in_subprocess(test_name: &str, env_vars: &[(&str, &str)]) -> String {
     // Ignore SIGXFSZ, so that exceeding the file size limit returns an error.
-    let mut shell = std::process::Command::new("sh");
-    shell
+    let mut shell_command = std::process::Command::new("sh");
+    shell_command
         .args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"])
         .arg(std::env::current_exe().unwrap());
-    shell
+    shell_command
         .args([test_name, "--exact", "--ignored", "--nocapture"])
         .envs(env_vars.iter().copied());
-    String::from_utf8(shell.output().unwrap().stdout).unwrap()
+    String::from_utf8(shell_command.output().unwrap().stdout).unwrap()
 }
 
 pub fn copy_dir(source_dir: &Path, destination_dir: &Path) {

@@ -19,7 +19,7 @@ const CONNECTIONS_MAX: usize = 8;
 const STAGGER_DELAY: Duration = Duration::from_millis(250);
 
 /// The client side of a broker's protocol.
-pub(super) trait Protocol: Sync {
+pub(super) trait BrokerProtocol: Sync {
     type Connection: Send;
     type Message: Sync;
 
@@ -41,13 +41,13 @@ pub(super) trait Protocol: Sync {
     ) -> impl Future<Output = io::Result<Result<(), SendError>>> + Send;
 }
 
-pub(super) struct ConnectionPool<P: Protocol> {
+pub(super) struct ConnectionPool<P: BrokerProtocol> {
     protocol: P,
     connection_permits: Semaphore,
     idle_connections: Mutex<Vec<P::Connection>>,
 }
 
-impl<P: Protocol> ConnectionPool<P> {
+impl<P: BrokerProtocol> ConnectionPool<P> {
     pub(super) fn new(protocol: P) -> Self {
         Self {
             protocol,

@@ -3,7 +3,7 @@
 
 mod wire;
 
-use super::connections::{ConnectionPool, Protocol, connect_tcp, first_success};
+use super::connections::{BrokerProtocol, ConnectionPool, connect_tcp, first_success};
 use super::{SEND_TIMEOUT, SendError, with_send_timeout};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ struct Broker {
     throttled_until: Mutex<Instant>,
 }
 
-struct Connection {
+struct BrokerConnection {
     stream: TcpStream,
     api_versions: ApiVersions,
 }
@@ -106,13 +106,13 @@ impl KafkaProducer {
                 .broker_pools
                 .keys()
                 .filter(|address| !self.bootstrap_brokers.contains(address));
-            let addresses: Vec<String> = self
+            let broker_addresses: Vec<String> = self
                 .bootstrap_brokers
                 .iter()
                 .chain(discovered_brokers)
                 .cloned()
                 .collect();
-            let metadata_fetches: Vec<_> = addresses
+            let metadata_fetches: Vec<_> = broker_addresses
                 .into_iter()
                 .map(|address| self.fetch_metadata(address))
                 .collect();
@@ -145,19 +145,19 @@ impl KafkaProducer {
     }
 
     async fn fetch_metadata(&self, address: String) -> io::Result<TopicMetadata> {
-        let Connection {
+        let BrokerConnection {
             mut stream,
-            api_versions: versions,
-        } = Connection::open(&address).await?;
-        let request = wire::encode_metadata_request(versions.metadata_version, &self.topic);
+            api_versions,
+        } = BrokerConnection::open(&address).await?;
+        let request = wire::encode_metadata_request(api_versions.metadata_version, &self.topic);
         let response = send_request(
             &mut stream,
             METADATA_API_KEY,
-            versions.metadata_version,
+            api_versions.metadata_version,
             &request,
         )
         .await?;
-        wire::decode_metadata_response(versions.metadata_version, &self.topic, response)
+        wire::decode_metadata_response(api_versions.metadata_version, &self.topic, response)
     }
 }
 
@@ -165,12 +165,12 @@ impl PartitionRoutes {
     fn update_from_metadata(
         &mut self,
         TopicMetadata {
-            broker_addresses: brokers,
-            leaders_by_partition: leaders,
+            broker_addresses,
+            leaders_by_partition,
         }: TopicMetadata,
     ) {
         let mut previous_pools = std::mem::take(&mut self.broker_pools);
-        for address in brokers.values() {
+        for address in broker_addresses.values() {
             let broker = Broker {
                 address: address.clone(),
                 throttled_until: Mutex::new(Instant::now()),
@@ -181,19 +181,22 @@ impl PartitionRoutes {
             self.broker_pools.insert(address.clone(), pool);
         }
         let with_leader_address =
-            |(partition_id, leader_id)| (partition_id, brokers.get(&leader_id).cloned());
-        self.partition_leaders = leaders.into_iter().map(with_leader_address).collect();
+            |(partition_id, leader_id)| (partition_id, broker_addresses.get(&leader_id).cloned());
+        self.partition_leaders = leaders_by_partition
+            .into_iter()
+            .map(with_leader_address)
+            .collect();
         self.fetched_at = Some(Instant::now());
     }
 }
 
-impl Protocol for Broker {
-    type Connection = Connection;
+impl BrokerProtocol for Broker {
+    type Connection = BrokerConnection;
     /// The body of a produce request.
     type Message = Vec<u8>;
 
-    async fn connect(&self) -> io::Result<Connection> {
-        Connection::open(&self.address).await
+    async fn connect(&self) -> io::Result<BrokerConnection> {
+        BrokerConnection::open(&self.address).await
     }
 
     async fn wait_until_ready(&self) {
@@ -205,7 +208,7 @@ impl Protocol for Broker {
 
     async fn publish(
         &self,
-        connection: &mut Connection,
+        connection: &mut BrokerConnection,
         request: &Vec<u8>,
     ) -> io::Result<Result<(), SendError>> {
         let api_version = connection.api_versions.produce_version;
@@ -223,7 +226,7 @@ impl Protocol for Broker {
     }
 }
 
-impl Connection {
+impl BrokerConnection {
     async fn open(address: &str) -> io::Result<Self> {
         let mut stream = connect_tcp(address).await?;
         let api_versions = wire::decode_api_versions_response(

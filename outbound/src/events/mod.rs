@@ -42,7 +42,7 @@ pub enum EventTarget {
         /// An `http://` or `https://` URL.
         url: String,
         /// Sent as `Authorization: Bearer`.
-        token: Option<Token>,
+        token: Option<SecretToken>,
     },
     /// Publishes one NATS message per event.
     Nats {
@@ -64,9 +64,9 @@ pub enum EventTarget {
 /// A secret with which the gateway authenticates itself, such as a webhook's bearer token. Redacted
 /// in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(pub String);
+pub struct SecretToken(pub String);
 
-impl fmt::Debug for Token {
+impl fmt::Debug for SecretToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(…)")
     }
@@ -88,7 +88,7 @@ impl EventTarget {
 pub enum EventsConfigError {
     /// The target name cannot be used in an ARN.
     #[error("events: invalid target name {0:?}: must be 1 to 64 letters, digits, `-` or `_`")]
-    Name(String),
+    InvalidName(String),
     #[error("events: duplicate target name {0:?}")]
     DuplicateName(String),
     #[error("events: invalid URL {0:?}: must start with http:// or https://")]
@@ -147,12 +147,13 @@ impl EventTargets {
     pub fn new(config: &EventsConfig) -> Result<Self, EventsConfigError> {
         let mut targets = BTreeMap::new();
         for (name, target) in &config.targets {
-            let is_name_char = |ch: char| ch.is_ascii_alphanumeric() || "-_".contains(ch);
+            let is_name_char =
+                |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
             if name.is_empty()
                 || name.len() > TARGET_NAME_BYTES_MAX
                 || !name.chars().all(is_name_char)
             {
-                return Err(EventsConfigError::Name(name.clone()));
+                return Err(EventsConfigError::InvalidName(name.clone()));
             }
             let sender = match target.clone() {
                 EventTarget::Webhook { url, token } => {
@@ -195,7 +196,7 @@ impl EventTargets {
             .collect()
     }
 
-    pub fn contains(&self, name: &str) -> bool {
+    pub fn has_target(&self, name: &str) -> bool {
         self.targets.contains_key(name)
     }
 
@@ -243,13 +244,16 @@ async fn with_send_timeout<T>(
 mod tests {
     use super::*;
 
-    fn webhook_targets(names: &[&str], url: &str) -> Result<EventTargets, EventsConfigError> {
+    fn webhook_targets(
+        target_names: &[&str],
+        url: &str,
+    ) -> Result<EventTargets, EventsConfigError> {
         let target = EventTarget::Webhook {
             url: url.into(),
-            token: Some(Token("secret".into())),
+            token: Some(SecretToken("secret".into())),
         };
         assert!(!format!("{target:?}").contains("secret"));
-        let targets = names
+        let targets = target_names
             .iter()
             .map(|name| ((*name).to_owned(), target.clone()))
             .collect();
@@ -265,7 +269,7 @@ mod tests {
         assert!(
             event_targets.has_target_of_kind("a", "webhook")
                 && !event_targets.has_target_of_kind("a", "nats")
-                && !event_targets.contains("c")
+                && !event_targets.has_target("c")
         );
         assert!(
             event_targets
@@ -282,7 +286,7 @@ mod tests {
         );
         assert_eq!(
             config_error(&["a:b"], "http://h/"),
-            Some(EventsConfigError::Name("a:b".into()))
+            Some(EventsConfigError::InvalidName("a:b".into()))
         );
         for url in ["ftp://h/", "h", "/path"] {
             assert_eq!(

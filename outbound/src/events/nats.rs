@@ -10,7 +10,7 @@
 //! on a reply subject.
 
 use super::SendError;
-use super::connections::{Protocol, connect_tcp, first_success};
+use super::connections::{BrokerProtocol, connect_tcp, first_success};
 use crate::percent::percent_decode;
 use crate::tls_client;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct NatsPublisher {
     /// Separated by commas.
-    urls: String,
+    server_urls: String,
     subject: String,
     uses_jetstream: bool,
     /// The NATS cluster members that a server advertised when the gateway last connected.
@@ -74,13 +74,13 @@ struct JetStreamError {
 trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for S {}
 
-pub(super) struct Connection {
+pub(super) struct NatsConnection {
     stream: BufReader<Box<dyn AsyncSocket>>,
     /// The prefix of the reply subjects on which JetStream sends its acknowledgements.
     inbox_prefix: String,
 }
 
-enum Response {
+enum ServerResponse {
     Pong,
     Message {
         subject: String,
@@ -93,9 +93,9 @@ enum Response {
 }
 
 impl NatsPublisher {
-    pub(super) fn new(urls: String, subject: String, uses_jetstream: bool) -> Self {
+    pub(super) fn new(server_urls: String, subject: String, uses_jetstream: bool) -> Self {
         Self {
-            urls,
+            server_urls,
             subject,
             uses_jetstream,
             discovered_servers: Mutex::default(),
@@ -106,10 +106,10 @@ impl NatsPublisher {
         &self,
         server: &ServerEndpoint,
         credentials: Option<&str>,
-    ) -> io::Result<Connection> {
+    ) -> io::Result<NatsConnection> {
         let mut tcp_stream = BufReader::new(connect_tcp(&server.address).await?);
-        let greeting = read_line(&mut tcp_stream).await?;
-        let server_info = greeting
+        let info_line = read_line(&mut tcp_stream).await?;
+        let server_info = info_line
             .strip_prefix("INFO")
             .and_then(|json| serde_json::from_str(json).ok());
         let server_info: ServerInfo = server_info
@@ -119,7 +119,7 @@ impl NatsPublisher {
             let server_name =
                 ServerName::try_from(server.tls_name.clone()).map_err(io::Error::other)?;
             let connector = TlsConnector::from(Arc::new(
-                tls_client::config(None).map_err(io::Error::other)?,
+                tls_client::build_config(None).map_err(io::Error::other)?,
             ));
             Box::new(
                 connector
@@ -130,7 +130,7 @@ impl NatsPublisher {
             Box::new(tcp_stream)
         };
         let inbox_prefix = format!("_INBOX.{:032x}", rand::random::<u128>());
-        let mut connection = Connection {
+        let mut connection = NatsConnection {
             stream: BufReader::new(stream),
             inbox_prefix,
         };
@@ -181,11 +181,11 @@ impl NatsPublisher {
     }
 }
 
-impl Protocol for NatsPublisher {
-    type Connection = Connection;
+impl BrokerProtocol for NatsPublisher {
+    type Connection = NatsConnection;
     type Message = Bytes;
 
-    async fn connect(&self) -> io::Result<Connection> {
+    async fn connect(&self) -> io::Result<NatsConnection> {
         if self.subject.is_empty() || self.subject.contains(char::is_whitespace) {
             return Err(io::Error::other(format!(
                 "{:?} is not a valid NATS subject",
@@ -193,7 +193,7 @@ impl Protocol for NatsPublisher {
             )));
         }
         let mut servers = self
-            .urls
+            .server_urls
             .split(',')
             .map(ServerEndpoint::parse)
             .collect::<io::Result<Vec<_>>>()?;
@@ -210,16 +210,16 @@ impl Protocol for NatsPublisher {
         let credentials = servers
             .iter()
             .find_map(|server| server.credentials.as_deref());
-        let attempts: Vec<_> = servers
+        let connect_attempts: Vec<_> = servers
             .iter()
             .map(|server| self.connect_to(server, credentials))
             .collect();
-        first_success(attempts).await
+        first_success(connect_attempts).await
     }
 
     async fn publish(
         &self,
-        connection: &mut Connection,
+        connection: &mut NatsConnection,
         message: &Bytes,
     ) -> io::Result<Result<(), SendError>> {
         let (subject, payload_len) = (&self.subject, message.len());
@@ -230,22 +230,22 @@ impl Protocol for NatsPublisher {
                 .await?;
             return connection.wait_for_pong().await;
         }
-        let reply_to = format!("{}.{}", connection.inbox_prefix, rand::random::<u64>());
-        let pub_command = format!("PUB {subject} {reply_to} {payload_len}\r\n");
+        let reply_subject = format!("{}.{}", connection.inbox_prefix, rand::random::<u64>());
+        let pub_command = format!("PUB {subject} {reply_subject} {payload_len}\r\n");
         connection
             .write_and_flush(&[pub_command.as_bytes(), message, b"\r\n"].concat())
             .await?;
         loop {
             match connection.read_response().await? {
-                Response::PermissionDenied(error) => return Ok(Err(SendError::new(error))),
-                Response::Message {
+                ServerResponse::PermissionDenied(error) => return Ok(Err(SendError::new(error))),
+                ServerResponse::Message {
                     subject,
                     headers,
                     payload,
-                } if subject == reply_to => {
+                } if subject == reply_subject => {
                     return Ok(check_jetstream_ack(&headers, &payload));
                 }
-                Response::Message { .. } | Response::Pong => {}
+                ServerResponse::Message { .. } | ServerResponse::Pong => {}
             }
         }
     }
@@ -284,7 +284,7 @@ impl ServerEndpoint {
     }
 }
 
-impl Connection {
+impl NatsConnection {
     async fn write_and_flush(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
@@ -293,15 +293,15 @@ impl Connection {
     async fn wait_for_pong(&mut self) -> io::Result<Result<(), SendError>> {
         loop {
             match self.read_response().await? {
-                Response::Pong => return Ok(Ok(())),
-                Response::PermissionDenied(error) => return Ok(Err(SendError::new(error))),
-                Response::Message { .. } => {}
+                ServerResponse::Pong => return Ok(Ok(())),
+                ServerResponse::PermissionDenied(error) => return Ok(Err(SendError::new(error))),
+                ServerResponse::Message { .. } => {}
             }
         }
     }
 
     /// Reads the next response. Replies to any `PING` from the server that precedes it.
-    async fn read_response(&mut self) -> io::Result<Response> {
+    async fn read_response(&mut self) -> io::Result<ServerResponse> {
         loop {
             let line = read_line(&mut self.stream).await?;
             let malformed_response_error = || {
@@ -311,7 +311,7 @@ impl Connection {
             };
             let words: Vec<&str> = line.split_ascii_whitespace().collect();
             let (subject, header_len_text, total_len_text) = match words[..] {
-                ["PONG"] => return Ok(Response::Pong),
+                ["PONG"] => return Ok(ServerResponse::Pong),
                 ["PING"] => {
                     self.write_and_flush(b"PONG\r\n").await?;
                     continue;
@@ -324,7 +324,7 @@ impl Connection {
                     );
                     let is_denied = error.to_lowercase().contains("permissions violation");
                     return if is_denied {
-                        Ok(Response::PermissionDenied(error))
+                        Ok(ServerResponse::PermissionDenied(error))
                     } else {
                         Err(io::Error::other(error))
                     };
@@ -333,19 +333,20 @@ impl Connection {
                 ["HMSG", subject, .., header_len, total_len] => (subject, header_len, total_len),
                 _ => return Err(malformed_response_error()),
             };
-            let lengths = header_len_text
+            let header_and_total_len = header_len_text
                 .parse::<usize>()
                 .ok()
                 .zip(total_len_text.parse::<usize>().ok());
-            let lengths = lengths.filter(|(header_len, total_len)| {
+            let header_and_total_len = header_and_total_len.filter(|(header_len, total_len)| {
                 header_len <= total_len && *total_len <= RESPONSE_BYTES_MAX
             });
-            let (header_len, total_len) = lengths.ok_or_else(malformed_response_error)?;
+            let (header_len, total_len) =
+                header_and_total_len.ok_or_else(malformed_response_error)?;
             let mut headers = vec![0; total_len + 2];
             self.stream.read_exact(&mut headers).await?;
             headers.truncate(total_len);
             let payload = headers.split_off(header_len);
-            return Ok(Response::Message {
+            return Ok(ServerResponse::Message {
                 subject: subject.to_owned(),
                 headers,
                 payload,

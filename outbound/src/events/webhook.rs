@@ -1,6 +1,6 @@
 //! Delivers events to a webhook as HTTP POST requests.
 
-use super::{EventsConfigError, SendError, Token};
+use super::{EventsConfigError, SecretToken, SendError};
 use crate::http_client::{HttpClient, HttpClientOptions};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -21,11 +21,11 @@ pub struct Webhook {
 
 impl Webhook {
     /// Validates the URL and the bearer token. Does not connect.
-    pub fn new(url: &str, token: Option<Token>) -> Result<Self, EventsConfigError> {
+    pub fn new(url: &str, token: Option<SecretToken>) -> Result<Self, EventsConfigError> {
         let is_http_url =
             |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
         let parsed_url = url.parse().ok().filter(is_http_url);
-        let authorization_header = token.map(|Token(token)| {
+        let authorization_header = token.map(|SecretToken(token)| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
             value.set_sensitive(true);
             Ok::<_, hyper::header::InvalidHeaderValue>(value)

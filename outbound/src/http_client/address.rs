@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 /// The IPv6 address of EC2's instance metadata service. The service's IPv4 address needs no
 /// constant, because it is link-local.
-const EC2_METADATA_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+const EC2_METADATA_IPV6_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 const HOST_RELATIVE_NAMES: [&str; 4] = [
     "localhost",
     "instance-data",
@@ -21,7 +21,7 @@ pub fn unbracketed_host(uri: &Uri) -> &str {
 }
 
 /// The port of a URL, or the default of its scheme.
-pub fn port(uri: &Uri) -> u16 {
+pub fn port_or_default(uri: &Uri) -> u16 {
     uri.port_u16()
         .unwrap_or(if uri.scheme_str() == Some("https") {
             443
@@ -44,7 +44,7 @@ pub fn is_host_relative(address: IpAddr) -> bool {
             address.is_loopback()
                 || address.is_unicast_link_local()
                 || address.is_unspecified()
-                || address == EC2_METADATA_ADDRESS
+                || address == EC2_METADATA_IPV6_ADDRESS
         }
     }
 }

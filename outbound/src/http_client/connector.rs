@@ -48,14 +48,14 @@ pub(super) fn proxy_for(proxy_matcher: &Matcher, uri: &Uri) -> Option<Intercept>
 }
 
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(super) struct ProxyAwareConnector {
     pub(super) proxy_matcher: Arc<Matcher>,
     /// If set, the only addresses to connect to. The URL's host is then not resolved.
     pub(super) pinned_addresses: Option<Arc<[SocketAddr]>>,
     pub(super) connect_timeout: Option<Duration>,
 }
 
-impl Connector {
+impl ProxyAwareConnector {
     pub(super) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
         let pinned_addresses = self.pinned_addresses.as_deref().unwrap_or_default();
         proxy_for(&self.proxy_matcher, uri).filter(|_| {
@@ -114,8 +114,8 @@ impl Connector {
         if proxy.uri().scheme_str() != Some("http") {
             return Err(ProxyError::UnsupportedScheme(proxy.uri().clone()).into());
         }
-        let is_forwarded = !self.needs_tunnel(&destination);
-        let connect_result = if is_forwarded {
+        let is_to_forwarding_proxy = !self.needs_tunnel(&destination);
+        let connect_result = if is_to_forwarding_proxy {
             tcp_connector
                 .call(proxy.uri().clone())
                 .await
@@ -133,12 +133,12 @@ impl Connector {
         })?;
         Ok(ProxyAwareStream {
             io,
-            is_to_forwarding_proxy: is_forwarded,
+            is_to_forwarding_proxy,
         })
     }
 }
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for ProxyAwareConnector {
     type Response = ProxyAwareStream;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<ProxyAwareStream, BoxError>> + Send>>;

@@ -12,11 +12,11 @@ mod connector;
 #[cfg(test)]
 mod tests;
 
-pub use address::{is_host_relative, port, unbracketed_host};
+pub use address::{is_host_relative, port_or_default, unbracketed_host};
 
 use crate::tls_client::{self, TlsClientError};
 use bytes::Bytes;
-use connector::{Connector, root_cause};
+use connector::{ProxyAwareConnector, root_cause};
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
 use hyper::header::PROXY_AUTHORIZATION;
@@ -53,8 +53,8 @@ pub type HttpClient = PooledClient<Full<Bytes>>;
 
 /// A pool of HTTP/1.1 connections, for request bodies of type `B`.
 pub struct PooledClient<B> {
-    connector: Connector,
-    pool: Client<HttpsConnector<Connector>, B>,
+    connector: ProxyAwareConnector,
+    pool: Client<HttpsConnector<ProxyAwareConnector>, B>,
 }
 
 impl<B> PooledClient<B>
@@ -74,16 +74,16 @@ where
     ) -> Result<Self, TlsClientError> {
         let HttpClientOptions {
             ca_file,
-            pinned_addresses: addresses,
+            pinned_addresses,
             connect_timeout,
         } = options;
-        let connector = Connector {
+        let connector = ProxyAwareConnector {
             proxy_matcher,
-            pinned_addresses: addresses.map(Arc::from),
+            pinned_addresses: pinned_addresses.map(Arc::from),
             connect_timeout,
         };
         let https_connector =
-            HttpsConnector::from((connector.clone(), tls_client::config(ca_file)?));
+            HttpsConnector::from((connector.clone(), tls_client::build_config(ca_file)?));
         Ok(Self {
             connector,
             pool: Client::builder(TokioExecutor::new()).build(https_connector),

@@ -29,26 +29,26 @@ async fn bind_mock_proxy() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// Reads one request without a body, and responds with `status`. Returns the request head (request
+/// Reads one request without a body, and responds with `status_text`. Returns the request head (request
 /// line and headers) in lower case.
 async fn respond_to_request(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    status: &str,
+    status_text: &str,
 ) -> String {
     let mut request_head = Vec::new();
     while !request_head.ends_with(b"\r\n\r\n") {
         request_head.push(stream.read_u8().await.unwrap());
     }
     stream
-        .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
+        .write_all(format!("HTTP/1.1 {status_text}\r\n\r\n").as_bytes())
         .await
         .unwrap();
     stream.flush().await.unwrap();
     String::from_utf8(request_head).unwrap().to_lowercase()
 }
 
-async fn serve_one_request(listener: &TcpListener, status: &str) -> String {
-    respond_to_request(&mut listener.accept().await.unwrap().0, status).await
+async fn serve_one_request(listener: &TcpListener, status_text: &str) -> String {
+    respond_to_request(&mut listener.accept().await.unwrap().0, status_text).await
 }
 
 async fn get_status(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
@@ -63,14 +63,14 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
     let certified_key = rcgen::generate_simple_self_signed(["service.invalid".to_owned()]).unwrap();
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&ca_file, certified_key.cert.pem()).unwrap();
-    let key = PrivatePkcs8KeyDer::from(certified_key.signing_key.serialize_der());
+    let private_key = PrivatePkcs8KeyDer::from(certified_key.signing_key.serialize_der());
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
-        .with_single_cert(vec![certified_key.cert.der().clone()], key.into());
+        .with_single_cert(vec![certified_key.cert.der().clone()], private_key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
-    let (proxy, proxy_url) = bind_mock_proxy().await;
+    let (proxy_listener, proxy_url) = bind_mock_proxy().await;
     let client = client_with_env(
         HttpClientOptions {
             ca_file: Some(ca_file.path()),
@@ -80,7 +80,7 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
     );
     // The mock proxy also acts as the destination server inside the tunnel.
     let serve_tunnel = async || {
-        let (mut stream, _) = proxy.accept().await.unwrap();
+        let (mut stream, _) = proxy_listener.accept().await.unwrap();
         let connect_head = respond_to_request(&mut stream, "200 OK").await;
         let mut stream = acceptor.accept(stream).await.ok()?;
         Some((
@@ -117,10 +117,10 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
 
 #[tokio::test]
 async fn http_is_forwarded_with_an_absolute_url() {
-    let (proxy, proxy_url) = bind_mock_proxy().await;
+    let (proxy_listener, proxy_url) = bind_mock_proxy().await;
     let client = client_with_env(HttpClientOptions::default(), &[("http_proxy", &proxy_url)]);
     let (request_head, status) = tokio::join!(
-        serve_one_request(&proxy, "204 No Content"),
+        serve_one_request(&proxy_listener, "204 No Content"),
         get_status(&client, "http://service.invalid/a?b")
     );
     assert_eq!(status.unwrap(), 204);
@@ -149,7 +149,8 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
 
 #[tokio::test]
 async fn tunnel_is_requested_to_pinned_address() {
-    let ((proxy, proxy_url), (server, _)) = (bind_mock_proxy().await, bind_mock_proxy().await);
+    let ((proxy_listener, proxy_url), (server, _)) =
+        (bind_mock_proxy().await, bind_mock_proxy().await);
     let server_address = server.local_addr().unwrap();
     let options = HttpClientOptions {
         pinned_addresses: Some(vec![server_address]),
@@ -165,7 +166,7 @@ async fn tunnel_is_requested_to_pinned_address() {
     // explicitly to test the tunnel.
     let selected_proxy = connector.proxy_matcher.intercept(&uri);
     let (connect_head, stream) = tokio::join!(
-        serve_one_request(&proxy, "200 OK"),
+        serve_one_request(&proxy_listener, "200 OK"),
         connector.connect(uri, selected_proxy.as_ref())
     );
     assert!(
@@ -176,12 +177,12 @@ async fn tunnel_is_requested_to_pinned_address() {
 
 #[tokio::test]
 async fn proxy_errors_name_the_proxy_without_its_password() {
-    let (proxy, proxy_url) = bind_mock_proxy().await;
-    let proxy_address = proxy.local_addr().unwrap().to_string();
+    let (proxy_listener, proxy_url) = bind_mock_proxy().await;
+    let proxy_address = proxy_listener.local_addr().unwrap().to_string();
     let denied_client =
         client_with_env(HttpClientOptions::default(), &[("HTTPS_PROXY", &proxy_url)]);
     let (_, denied_result) = tokio::join!(
-        serve_one_request(&proxy, "403 Forbidden"),
+        serve_one_request(&proxy_listener, "403 Forbidden"),
         get_status(&denied_client, "https://service.invalid/")
     );
     let socks_client = client_with_env(

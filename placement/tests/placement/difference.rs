@@ -29,18 +29,18 @@ fn any_disk() -> impl Strategy<Value = Disk> {
         DiskState::Draining,
         DiskState::Held,
     ];
-    (0..9_u32, 0..4_u32, prop::sample::select(states.to_vec())).prop_map(|(node, weight, state)| {
-        Disk {
-            node: NodeId(node),
+    (0..9_u32, 0..4_u32, prop::sample::select(states.to_vec())).prop_map(
+        |(node_id, weight, state)| Disk {
+            node: NodeId(node_id),
             weight,
             state,
-        }
-    })
+        },
+    )
 }
 
 fn any_slot() -> impl Strategy<Value = Slot> {
-    (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(|(disk, sources)| Slot {
-        disk: DiskId(disk),
+    (0..300_u32, prop::collection::vec(0..300_u32, 0..2)).prop_map(|(disk_id, sources)| Slot {
+        disk: DiskId(disk_id),
         sources: sources.into_iter().map(DiskId).collect(),
     })
 }
@@ -68,7 +68,7 @@ fn any_map() -> impl Strategy<Value = ClusterMap> {
 }
 
 /// Generates a map that differs slightly from `old_map`.
-fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
+fn any_modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
     let node_changes = prop::collection::btree_map(
         (0..12_u32).prop_map(NodeId),
         prop::option::of(any_node()),
@@ -125,7 +125,7 @@ proptest! {
 
     #[test]
     fn chained_deltas_reproduce_the_final_map((first, second, third) in any_map().prop_flat_map(|old| {
-        (Just(old.clone()), modified_map(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), modified_map(next)))
+        (Just(old.clone()), any_modified_map(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), any_modified_map(next)))
     })) {
         let deltas = [MapDelta::between(&first, &second), MapDelta::between(&second, &third)];
         let chained_result = MapDelta::apply_all(&deltas, &first).unwrap();

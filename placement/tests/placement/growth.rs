@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, diff, moves_beyond_limit,
-    next_moves, node_tolerance, plan, reassign_lost_slots,
+    ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, moves_between,
+    moves_beyond_limit, next_moves, node_tolerance, plan, reassign_lost_slots,
 };
 use tenfour_types::{DiskId, Epoch, NodeId, Shape};
 
@@ -41,7 +41,7 @@ fn make_map(node_count: u32, rack_count: u32) -> ClusterMap {
 
 /// Returns the number of node losses that every placement group survives, based on each slot's
 /// current disk.
-fn min_tolerance(map: &ClusterMap) -> Option<usize> {
+fn min_group_tolerance(map: &ClusterMap) -> Option<usize> {
     let group_tolerance = |group: &tenfour_placement::PlacementGroup| {
         node_tolerance(
             group.slots.iter().filter_map(|slot| map.node_of(slot.disk)),
@@ -83,7 +83,7 @@ fn rebalance_in_batches(
             "a batch of {} moves exceeds the concurrency limit",
             pending_moves.next.len()
         );
-        let tolerance_before = min_tolerance(map);
+        let tolerance_before = min_group_tolerance(map);
         for slot_move in &pending_moves.next {
             let slot = &map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()];
             assert!(
@@ -96,7 +96,7 @@ fn rebalance_in_batches(
             map.groups[slot_move.group_id.0 as usize].slots[slot_move.index.get()] = slot;
         }
         assert!(
-            may_reduce_tolerance || min_tolerance(map) >= tolerance_before,
+            may_reduce_tolerance || min_group_tolerance(map) >= tolerance_before,
             "a batch reduced the tolerance"
         );
         map.groups
@@ -108,14 +108,14 @@ fn rebalance_in_batches(
     }
 }
 
-fn assert_near_minimum(move_count: usize, min_moves: usize, label: &str) {
+fn assert_near_minimum(move_count: usize, min_move_count: usize, label: &str) {
     assert!(
-        move_count >= min_moves,
-        "{label}: {move_count} moves, at least {min_moves} were needed"
+        move_count >= min_move_count,
+        "{label}: {move_count} moves, at least {min_move_count} were needed"
     );
     assert!(
-        move_count * 10 <= min_moves * 13,
-        "{label}: {move_count} moves, but the minimum is {min_moves}"
+        move_count * 10 <= min_move_count * 13,
+        "{label}: {move_count} moves, but the minimum is {min_move_count}"
     );
 }
 
@@ -139,14 +139,14 @@ fn incremental_growth_is_minimal_and_keeps_tolerance() {
         (initial_node_count..final_node_count)
             .for_each(|node_id| add_node(&mut map, node_id, node_id % rack_count, DiskState::Up));
         let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, false);
-        let min_moves = slots_per_disk(&map)
+        let min_move_count = slots_per_disk(&map)
             .range(DiskId(initial_node_count)..)
             .map(|(_, slot_count)| slot_count)
             .sum();
-        assert_near_minimum(move_count, min_moves, &label);
+        assert_near_minimum(move_count, min_move_count, &label);
         assert_eq!(
-            min_tolerance(&map),
-            min_tolerance(&make_map(final_node_count, rack_count)),
+            min_group_tolerance(&map),
+            min_group_tolerance(&make_map(final_node_count, rack_count)),
             "{label}"
         );
         assert_eq!(
@@ -256,20 +256,20 @@ fn stuck_slots_do_not_block_other_moves() {
 #[test]
 fn weight_or_rack_change_moves_few_slots() {
     let mut map = make_map(20, 1);
-    let slots_before = slots_per_disk(&map)[&DiskId(7)];
+    let slot_count_before = slots_per_disk(&map)[&DiskId(7)];
     map.disks
         .get_mut(&DiskId(7))
         .expect("the disk should be in the map")
         .weight = 500;
     let (move_count, _) = rebalance_in_batches(&mut map, 16, false);
-    let slots_after = slots_per_disk(&map)[&DiskId(7)];
+    let slot_count_after = slots_per_disk(&map)[&DiskId(7)];
     assert!(
-        slots_after * 10 < slots_before * 7,
-        "{slots_before} slots became {slots_after}"
+        slot_count_after * 10 < slot_count_before * 7,
+        "{slot_count_before} slots became {slot_count_after}"
     );
     assert_near_minimum(
         move_count,
-        slots_before - slots_after,
+        slot_count_before - slot_count_after,
         "after halving one disk's weight",
     );
     let mut map = make_map(30, 3);
@@ -279,18 +279,18 @@ fn weight_or_rack_change_moves_few_slots() {
         .rack = "rack0".to_owned();
     let (move_count, _) = rebalance_in_batches(&mut map, 16, false);
     assert!(
-        move_count <= 3 * slots_before,
+        move_count <= 3 * slot_count_before,
         "{move_count} moves after one node changed racks"
     );
 }
 
 #[test]
 fn node_loss_moves_only_lost_slots() {
-    for (node_count, draining_node) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
+    for (node_count, draining_disk_id) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
         let mut map = make_map(node_count, 1);
-        if let Some(node) = draining_node {
+        if let Some(disk_id) = draining_disk_id {
             map.disks
-                .get_mut(&DiskId(node))
+                .get_mut(&DiskId(disk_id))
                 .expect("the disk should be in the map")
                 .state = DiskState::Draining;
         }
@@ -300,7 +300,7 @@ fn node_loss_moves_only_lost_slots() {
             .expect("the node should be in the map")
             .state = NodeState::Out;
         let reassigned_groups = reassign_lost_slots(&map.groups, &map);
-        let moves = diff(&map.groups, &reassigned_groups);
+        let moves = moves_between(&map.groups, &reassigned_groups);
         assert_eq!(moves.len(), slot_count, "{node_count} nodes");
         assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(3)
             && map.accepts_substitute_shards(slot_move.to_disk)));
@@ -309,7 +309,7 @@ fn node_loss_moves_only_lost_slots() {
             .iter_mut()
             .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
-        if draining_node.is_none() {
+        if draining_disk_id.is_none() {
             let (move_count, _) = rebalance_in_batches(&mut map, 100, false);
             assert!(
                 move_count * 10 <= slot_count * 3,

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, default_group_count, diff,
-    node_tolerance, plan, reassign_lost_slots, rebalance, recommended_group_count,
+    ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, default_group_count,
+    moves_between, node_tolerance, plan, reassign_lost_slots, rebalance, recommended_group_count,
     tolerance_with_even_spread,
 };
 use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, Shape, ShardIndex};
@@ -73,7 +73,9 @@ fn group_disks(group: &PlacementGroup) -> Vec<DiskId> {
 /// Distributes `shard_count` shards over `domain_count` failure domains as evenly as possible.
 fn even_distribution(shard_count: usize, domain_count: usize) -> Vec<usize> {
     let mut shard_counts: Vec<usize> = (0..domain_count)
-        .map(|domain| shard_count / domain_count + usize::from(domain < shard_count % domain_count))
+        .map(|domain_index| {
+            shard_count / domain_count + usize::from(domain_index < shard_count % domain_count)
+        })
         .collect();
     shard_counts.retain(|&count| count > 0);
     shard_counts
@@ -101,14 +103,14 @@ fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
         .filter(|disk| is_eligible(disk))
         .map(|disk| f64::from(disk.weight))
         .sum();
-    let total_slots = (groups.len() * SHARDS_PER_STRIPE) as f64;
+    let total_slot_count = (groups.len() * SHARDS_PER_STRIPE) as f64;
     slots_per_disk(map, groups)
         .iter()
         .map(|(id, &slot_count)| (&map.disks[id], slot_count as f64))
         .filter(|(disk, _)| is_eligible(disk))
         .map(|(disk, slot_count)| {
-            let expected_slots = total_slots * f64::from(disk.weight) / total_weight;
-            (slot_count - expected_slots).abs() / expected_slots
+            let expected_slot_count = total_slot_count * f64::from(disk.weight) / total_weight;
+            (slot_count - expected_slot_count).abs() / expected_slot_count
         })
         .fold(0.0, f64::max)
 }
@@ -212,7 +214,7 @@ fn plans_and_rebalances_a_thousand_disks() {
     let groups = plan(&map, default_group_count(map.disks.len()));
     let imbalance = max_imbalance(&map, &groups);
     assert!(imbalance < 0.1, "{imbalance}");
-    let min_moves: usize = slots_per_disk(&map, &groups)
+    let min_move_count: usize = slots_per_disk(&map, &groups)
         .values()
         .skip(500)
         .take(10)
@@ -223,7 +225,7 @@ fn plans_and_rebalances_a_thousand_disks() {
         .state = NodeState::Out;
     assert_near_minimum(
         rebalance_and_check(&groups, &map, "after removing one of 100 nodes").1,
-        min_moves,
+        min_move_count,
         "after removing one of 100 nodes",
     );
 }
@@ -240,7 +242,7 @@ fn slot_counts_are_proportional_to_disk_weights() {
 }
 
 #[test]
-fn every_disk_shares_groups_with_nearly_every_other() {
+fn each_disk_shares_groups_with_most_other_disks() {
     let mut map = build_cluster(&[1; 100], 1);
     let min_disks_sharing_a_group = |map: &ClusterMap| {
         let mut disks_sharing_a_group: BTreeMap<DiskId, BTreeSet<DiskId>> = BTreeMap::new();
@@ -303,7 +305,7 @@ fn rebalance_and_check(
     }
     let imbalance = max_imbalance(map, &new_groups);
     assert!(imbalance < 0.1, "{label}: imbalance of {imbalance}");
-    let moves = diff(old_groups, &new_groups);
+    let moves = moves_between(old_groups, &new_groups);
     for slot_move in &moves {
         let slot = new_groups[slot_move.group_id.0 as usize].slot(slot_move.index);
         let is_old_disk_in_map = map.disks.contains_key(&slot_move.from);
@@ -322,14 +324,14 @@ fn rebalance_and_check(
     (new_groups, move_count)
 }
 
-fn assert_near_minimum(move_count: usize, min_moves: usize, label: &str) {
+fn assert_near_minimum(move_count: usize, min_move_count: usize, label: &str) {
     assert!(
-        move_count >= min_moves,
-        "{label}: {move_count} moves, at least {min_moves} were needed"
+        move_count >= min_move_count,
+        "{label}: {move_count} moves, at least {min_move_count} were needed"
     );
     assert!(
-        move_count * 10 <= min_moves * 13,
-        "{label}: {move_count} moves, but the minimum is {min_moves}"
+        move_count * 10 <= min_move_count * 13,
+        "{label}: {move_count} moves, but the minimum is {min_move_count}"
     );
 }
 
@@ -345,14 +347,14 @@ fn removing_a_disk_moves_few_other_slots() {
         let mut map = build_cluster(&disk_counts, rack_count);
         let groups = plan(&map, default_group_count(map.disks.len()));
         let removed_disk = DiskId(map.disks.len() as u32 / 2);
-        let min_moves = slots_per_disk(&map, &groups)[&removed_disk];
+        let min_move_count = slots_per_disk(&map, &groups)[&removed_disk];
         map.disks
             .get_mut(&removed_disk)
             .expect("the disk should be in the map")
             .state = DiskState::Poisoned;
         let label = format!("{disk_counts:?} in {rack_count} racks, after removing one disk");
         let (new_groups, move_count) = rebalance_and_check(&groups, &map, &label);
-        assert_near_minimum(move_count, min_moves, &label);
+        assert_near_minimum(move_count, min_move_count, &label);
         assert_eq!(
             slots_per_disk(&map, &new_groups)[&removed_disk],
             0,
@@ -373,7 +375,7 @@ fn removing_a_node_moves_few_other_slots() {
         let mut map = build_cluster(&disk_counts, rack_count);
         let groups = plan(&map, default_group_count(map.disks.len()));
         let removed_node = NodeId(disk_counts.len() as u32 / 2);
-        let min_moves: usize = slots_per_disk(&map, &groups)
+        let min_move_count: usize = slots_per_disk(&map, &groups)
             .iter()
             .filter(|(disk, _)| map.node_of(**disk) == Some(removed_node))
             .map(|(_, slot_count)| slot_count)
@@ -384,7 +386,7 @@ fn removing_a_node_moves_few_other_slots() {
             .state = NodeState::Out;
         let label = format!("{disk_counts:?} in {rack_count} racks, after removing one node");
         let (_, move_count) = rebalance_and_check(&groups, &map, &label);
-        assert_near_minimum(move_count, min_moves, &label);
+        assert_near_minimum(move_count, min_move_count, &label);
     }
 }
 
@@ -497,16 +499,16 @@ fn slot_with_many_previous_disks_is_not_moved_for_balance() {
             .for_each(|slot| slot.sources.clone_from(&sources));
     };
     set_previous_disk_count(&mut groups, 4);
-    assert_eq!(diff(&groups, &rebalance(&groups, &map)), []);
+    assert_eq!(moves_between(&groups, &rebalance(&groups, &map)), []);
     set_previous_disk_count(&mut groups, 3);
-    assert!(!diff(&groups, &rebalance(&groups, &map)).is_empty());
+    assert!(!moves_between(&groups, &rebalance(&groups, &map)).is_empty());
     set_previous_disk_count(&mut groups, 4);
     map.nodes
         .get_mut(&NodeId(3))
         .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_eq!(
-        diff(&groups, &rebalance(&groups, &map)).len(),
+        moves_between(&groups, &rebalance(&groups, &map)).len(),
         slots_per_disk(&map, &groups)[&DiskId(3)],
         "slots on a removed node must move regardless of their number of previous disks"
     );
@@ -556,8 +558,8 @@ fn default_group_count_is_a_bounded_power_of_two() {
 /// Hashes the current and previous disks of all slots.
 fn placement_digest(groups: &[PlacementGroup]) -> u64 {
     let slots = groups.iter().flat_map(|group| &group.slots);
-    let ids = slots.flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
-    ids.fold(0xcbf2_9ce4_8422_2325, |hash: u64, id| {
+    let disk_ids = slots.flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
+    disk_ids.fold(0xcbf2_9ce4_8422_2325, |hash: u64, id| {
         (hash ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3)
     })
 }
@@ -634,11 +636,11 @@ fn plan_matches_first_release() {
 #[test]
 fn recommended_group_count_gives_each_disk_at_least_100_slots() {
     for disk_count in (14..18_000).step_by(7) {
-        let slots_per_disk =
+        let slot_count_per_disk =
             recommended_group_count(disk_count, Level::NEWEST) * SHARDS_PER_STRIPE / disk_count;
         assert!(
-            slots_per_disk >= 100,
-            "{slots_per_disk} slots on each of {disk_count} disks"
+            slot_count_per_disk >= 100,
+            "{slot_count_per_disk} slots on each of {disk_count} disks"
         );
     }
 }
@@ -691,10 +693,10 @@ fn degraded_group_is_chosen_if_none_is_healthy() {
     assert!(map.choose_placement_group(1).is_some());
 }
 
-fn shard_indexes(positions: &[usize]) -> Vec<ShardIndex> {
-    positions
+fn shard_indexes(numbers: &[usize]) -> Vec<ShardIndex> {
+    numbers
         .iter()
-        .map(|&position| ShardIndex::new(position).expect("the shard index should be below 14"))
+        .map(|&number| ShardIndex::new(number).expect("the shard index should be below 14"))
         .collect()
 }
 
@@ -763,9 +765,9 @@ fn single_disk_is_its_own_substitute_unless_avoided() {
 fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
     let mut map = build_cluster(&[1; 14], 1);
     map.groups = plan(&map, 128);
-    for down_node in [1, 5, 8, 13] {
+    for down_node_id in [1, 5, 8, 13] {
         map.nodes
-            .get_mut(&NodeId(down_node))
+            .get_mut(&NodeId(down_node_id))
             .expect("the node should be in the map")
             .state = NodeState::Down;
     }
@@ -782,10 +784,10 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
             u64::from(group_number),
         )
         .expect("ten nodes should still be usable");
-        let remaining_disks = ShardIndex::all()
+        let staying_disks = ShardIndex::all()
             .filter(|index| !absent_shards.contains(index))
             .map(|index| placement_group.slot(index).disk);
-        let stripe_disks: Vec<DiskId> = remaining_disks
+        let stripe_disks: Vec<DiskId> = staying_disks
             .chain(substitutes.iter().map(|&(_, disk)| disk))
             .collect();
         assert_eq!(
@@ -839,13 +841,14 @@ fn new_stripes_use_new_nodes_before_slots_move() {
             .for_each(|node_id| add_node(&mut map, node_id as u32, "new", 1));
         for group_index in 0..16 {
             let mut stripe_disks = home_disks(&map, group_index);
-            let crowded_shards = map.overcrowded_shards(&stripe_disks, Shape::FULL, |_| true);
-            let staying_shards = ShardIndex::all().filter(|index| !crowded_shards.contains(index));
+            let overcrowded_shards = map.overcrowded_shards(&stripe_disks, Shape::FULL, |_| true);
+            let staying_shards =
+                ShardIndex::all().filter(|index| !overcrowded_shards.contains(index));
             let staying_disks: Vec<DiskId> = staying_shards
                 .map(|index| stripe_disks[index.get()])
                 .collect();
             let substitutes = map
-                .choose_substitutes(&staying_disks, &crowded_shards, |_| 1, 7)
+                .choose_substitutes(&staying_disks, &overcrowded_shards, |_| 1, 7)
                 .expect("the new nodes should provide substitute disks");
             substitutes
                 .into_iter()
@@ -929,7 +932,7 @@ proptest! {
         node.state = NodeState::Out;
         let is_removed = |disk: DiskId| map.nodes[&map.disks[&disk].node].state == NodeState::Out;
         let min_moves = old_groups.iter().flat_map(group_disks).filter(|&disk| is_removed(disk)).count();
-        let move_count = diff(&old_groups, &rebalance(&old_groups, &map)).len();
+        let move_count = moves_between(&old_groups, &rebalance(&old_groups, &map)).len();
         prop_assert!(map.nodes.len() == 1 || move_count >= min_moves);
         prop_assert!(move_count * 10 <= min_moves * 13 + 50, "{} moves, but the minimum is {}", move_count, min_moves);
     }
@@ -944,7 +947,7 @@ proptest! {
         }
         let new_groups = rebalance(&old_groups, &map);
         let new_node_slot_count = new_groups.iter().flat_map(group_disks).filter(|&disk| map.node_of(disk) == Some(NodeId(99))).count();
-        let move_count = diff(&old_groups, &new_groups).len();
+        let move_count = moves_between(&old_groups, &new_groups).len();
         prop_assert!(move_count * 10 <= new_node_slot_count * 13 + 50, "{} moves, but the new node received only {} slots", move_count, new_node_slot_count);
     }
 

@@ -34,8 +34,9 @@ impl HostId {
         static CURRENT_HOST_ID: OnceLock<Option<HostId>> = OnceLock::new();
         *CURRENT_HOST_ID.get_or_init(|| {
             let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-            let hash = blake3::derive_key("tenfour host identity v1", boot_id.trim().as_bytes());
-            Some(Self(u64::from_le_bytes(*hash.first_chunk()?)))
+            let boot_id_hash =
+                blake3::derive_key("tenfour host identity v1", boot_id.trim().as_bytes());
+            Some(Self(u64::from_le_bytes(*boot_id_hash.first_chunk()?)))
         })
     }
 }
@@ -69,7 +70,7 @@ impl fmt::Display for HostId {
 impl fmt::Display for AdvertisedEndpoint {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.endpoint, self.host) {
-            (Endpoint::Shm(path), Some(host)) => write!(out, "shm@{host}:{}", path.display()),
+            (Endpoint::Shm(path), Some(host_id)) => write!(out, "shm@{host_id}:{}", path.display()),
             (endpoint, _) => endpoint.fmt(out),
         }
     }
@@ -79,13 +80,13 @@ impl FromStr for AdvertisedEndpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let Some(rest) = text.strip_prefix("shm@") else {
+        let Some(host_id_and_path) = text.strip_prefix("shm@") else {
             return Ok(Self {
                 endpoint: text.parse()?,
                 host: None,
             });
         };
-        let (host_id_hex, path) = rest.split_once(':').unwrap_or_default();
+        let (host_id_hex, path) = host_id_and_path.split_once(':').unwrap_or_default();
         let endpoint = format!("shm:{path}").parse()?;
         let is_valid_hex =
             host_id_hex.len() == 16 && host_id_hex.bytes().all(|byte| byte.is_ascii_hexdigit());

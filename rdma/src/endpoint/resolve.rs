@@ -43,15 +43,15 @@ struct CacheEntry {
 }
 
 /// Returns a host's addresses in the order to try them. The list is never empty.
-pub async fn resolve(name: &HostName) -> io::Result<Vec<SocketAddr>> {
-    resolve_with_resolver(name, system_lookup).await
+pub async fn resolve(host_name: &HostName) -> io::Result<Vec<SocketAddr>> {
+    resolve_with_resolver(host_name, system_lookup).await
 }
 
 async fn resolve_with_resolver<F: Future<Output = LookupResult> + Send + 'static>(
-    name: &HostName,
+    host_name: &HostName,
     resolver: impl FnOnce(String) -> F,
 ) -> io::Result<Vec<SocketAddr>> {
-    let (mut lookup_rx, cached_addresses) = join_or_start_lookup(name.name(), resolver);
+    let (mut lookup_rx, cached_addresses) = join_or_start_lookup(host_name.name(), resolver);
     let addresses = match timeout(
         CACHE_FALLBACK_TIMEOUT.scaled(),
         wait_for_lookup(&mut lookup_rx),
@@ -60,25 +60,29 @@ async fn resolve_with_resolver<F: Future<Output = LookupResult> + Send + 'static
     {
         Ok(Ok(addresses)) => addresses,
         Ok(Err(_)) | Err(_) if !cached_addresses.is_empty() => cached_addresses,
-        Ok(Err(reason)) => return Err(resolve_error(name, &reason)),
+        Ok(Err(lookup_error)) => return Err(resolve_error(host_name, &lookup_error)),
         Err(_) => wait_for_lookup(&mut lookup_rx)
             .await
-            .map_err(|reason| resolve_error(name, &reason))?,
+            .map_err(|lookup_error| resolve_error(host_name, &lookup_error))?,
     };
     Ok(addresses
         .into_iter()
-        .map(|address| SocketAddr::new(address, name.port()))
+        .map(|address| SocketAddr::new(address, host_name.port()))
         .collect())
 }
 
 /// Connects to the first of a host's addresses that accepts the connection. For a host name,
-/// `timeout` is split among the addresses, so that an unresponsive address cannot use all of it.
-/// For a numeric address, `timeout` is not applied.
-pub async fn connect_stream(host_port: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
+/// `total_timeout` is split among the addresses, so that an unresponsive address cannot use all of it.
+/// For a numeric address, `total_timeout` is not applied.
+pub async fn connect_stream(
+    host_port: &HostPort,
+    total_timeout: Duration,
+) -> io::Result<TcpStream> {
     match host_port {
         HostPort::Ip(address) => TcpStream::connect(address).await,
         HostPort::Name(name) => {
-            connect_to_first_reachable(&resolve(name).await?, timeout, TcpStream::connect).await
+            connect_to_first_reachable(&resolve(name).await?, total_timeout, TcpStream::connect)
+                .await
         }
     }
 }
@@ -126,7 +130,7 @@ fn listen_addresses_on_host(
     name: &str,
     addresses: Vec<IpAddr>,
 ) -> io::Result<Vec<IpAddr>> {
-    let first_label = |name: &str| {
+    let first_dns_label = |name: &str| {
         name.split('.')
             .next()
             .unwrap_or_default()
@@ -134,7 +138,7 @@ fn listen_addresses_on_host(
     };
     let first_address = addresses.first().copied();
     reachable_addresses(name, addresses).or_else(|error| {
-        if first_label(local_hostname) != first_label(name) {
+        if first_dns_label(local_hostname) != first_dns_label(name) {
             return Err(error);
         }
         let wildcard_address: IpAddr = match first_address {
@@ -171,12 +175,12 @@ pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec
     }
 }
 
-fn resolve_error(name: &HostName, reason: &LookupError) -> io::Error {
+fn resolve_error(host_name: &HostName, reason: &LookupError) -> io::Error {
     io::Error::new(
         io::ErrorKind::NotFound,
         format!(
             "failed to resolve the host name {:?}: {reason}",
-            name.name()
+            host_name.name()
         ),
     )
 }
@@ -219,14 +223,14 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     if let Some(entry) = entry.filter(is_running) {
         return (entry.lookup_rx.clone(), cached_addresses);
     }
-    let (sender, receiver) = watch::channel(None);
+    let (lookup_tx, lookup_rx) = watch::channel(None);
     if cache.len() >= CACHE_ENTRIES_MAX {
         cache.pop_first();
     }
     cache.insert(
         name.to_owned(),
         CacheEntry {
-            lookup_rx: receiver.clone(),
+            lookup_rx: lookup_rx.clone(),
             cached_addresses: cached_addresses.clone(),
         },
     );
@@ -236,9 +240,9 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
         if let (Ok(addresses), Some(entry)) = (&result, CACHE.lock().get_mut(&name)) {
             entry.cached_addresses.clone_from(addresses);
         }
-        sender.send_replace(Some(result));
+        lookup_tx.send_replace(Some(result));
     });
-    (receiver, cached_addresses)
+    (lookup_rx, cached_addresses)
 }
 
 #[cfg(test)]
@@ -272,15 +276,16 @@ mod tests {
     async fn unresponsive_address_uses_only_its_share_of_the_timeout() {
         let addresses =
             [1, 2, 3].map(|last_octet| SocketAddr::from(([10, 0, 0, last_octet], 9101)));
-        let connect = async |address: SocketAddr| match address == addresses[1] {
+        let mock_connect = async |address: SocketAddr| match address == addresses[1] {
             true => Ok(address),
             false => std::future::pending().await,
         };
         let result =
-            connect_to_first_reachable(&addresses, Duration::from_millis(300), connect).await;
+            connect_to_first_reachable(&addresses, Duration::from_millis(300), mock_connect).await;
         assert_eq!(result.unwrap(), addresses[1]);
         let timeout_result =
-            connect_to_first_reachable(&addresses[2..], Duration::from_millis(10), connect).await;
+            connect_to_first_reachable(&addresses[2..], Duration::from_millis(10), mock_connect)
+                .await;
         assert_eq!(timeout_result.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
@@ -340,12 +345,12 @@ mod tests {
         let test_address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
         let resolve_with_mock_result =
             async |result: LookupResult| resolve_with_resolver(&name, |_| async { result }).await;
-        let unknown_host = || {
+        let unknown_host_error = || {
             Err(LookupError::Resolver(
                 io::Error::other("no such host").into(),
             ))
         };
-        let message = resolve_with_mock_result(unknown_host())
+        let message = resolve_with_mock_result(unknown_host_error())
             .await
             .unwrap_err()
             .to_string();
@@ -362,7 +367,9 @@ mod tests {
             );
         }
         assert_eq!(
-            resolve_with_mock_result(unknown_host()).await.unwrap(),
+            resolve_with_mock_result(unknown_host_error())
+                .await
+                .unwrap(),
             [SocketAddr::new(test_address(2), 9101)]
         );
         // A hung lookup falls back to the cached address after a short delay. The next call joins

@@ -97,19 +97,19 @@ impl GrantEntry {
         let Some(revocation) = revocation else {
             return Ok(Some(memory));
         };
-        let (sender, receiver) = oneshot::channel();
+        let (buffer_tx, buffer_rx) = oneshot::channel();
         revocation.revoke(Box::new(move || match memory {
             // The send fails if the caller of `seal` has stopped waiting. The buffer is then
             // dropped, which returns it to its pool.
-            GrantedMemory::Writable(buffer) if is_sealing => drop(sender.send(buffer)),
+            GrantedMemory::Writable(buffer) if is_sealing => drop(buffer_tx.send(buffer)),
             memory => drop(memory),
         }));
-        Err(receiver)
+        Err(buffer_rx)
     }
 }
 
 /// How a grant's key is obtained. The peer presents that key with every access.
-pub(crate) enum GrantKey {
+pub(crate) enum GrantKeySource {
     /// Chosen at random, and checked in software by this process.
     Random,
     /// Assigned and checked by the RDMA device.
@@ -136,14 +136,14 @@ enum GrantedMemory {
     InUse(NextOwner),
     /// GPU memory, which only the RDMA device can access. The entry's revocation handle keeps that
     /// memory registered with the RDMA device.
-    OnDevice { _keepalive: Option<Keepalive> },
+    Gpu { _keepalive: Option<Keepalive> },
 }
 
 /// Who gets the buffer when the incoming WRITE ends.
 enum NextOwner {
     Grant,
     SealCaller(oneshot::Sender<Buffer>),
-    Released,
+    Pool,
 }
 
 impl GrantTable {
@@ -155,22 +155,22 @@ impl GrantTable {
         address: u64,
         bytes: u32,
         ttl: Duration,
-        key_source: GrantKey,
+        key_source: GrantKeySource,
     ) -> Result<GrantHandle, (GrantError, GrantedMemory)> {
         let expires_at = Instant::now().checked_add(ttl);
         let (assigned_key, permission) = match key_source {
-            GrantKey::Random => (None, None),
-            GrantKey::Device(key_source, permission) => (Some(key_source), Some(permission)),
+            GrantKeySource::Random => (None, None),
+            GrantKeySource::Device(device_key, permission) => (Some(device_key), Some(permission)),
             #[cfg(test)]
-            GrantKey::Fixed(key_source) => (Some(key_source), None),
+            GrantKeySource::Fixed(fixed_key) => (Some(fixed_key), None),
         };
         let mut state = self.state.lock();
         let error = match (state.is_closed, state.entries_by_key.len()) {
             (true, _) => GrantError::Disconnected,
             (false, GRANTS_MAX..) => GrantError::TooMany,
             _ => loop {
-                let key_source = assigned_key.unwrap_or_else(rand::random::<u64>);
-                match state.entries_by_key.entry(key_source) {
+                let candidate_key = assigned_key.unwrap_or_else(rand::random::<u64>);
+                match state.entries_by_key.entry(candidate_key) {
                     MapEntry::Vacant(vacant_entry) => {
                         let revocation = permission.map(RevocationHandle::new);
                         vacant_entry.insert(GrantEntry {
@@ -184,7 +184,7 @@ impl GrantTable {
                         let remote = Remote {
                             address,
                             bytes,
-                            key: key_source,
+                            key: candidate_key,
                         };
                         return Ok(GrantHandle {
                             table: self.clone(),
@@ -292,7 +292,7 @@ impl GrantTable {
     /// Invalidates the keys of expired grants on the RDMA device. Returns the earliest expiry time
     /// among the remaining grants.
     #[cfg(feature = "verbs")]
-    pub(crate) fn revoke_expired_on_device(&self) -> Option<Instant> {
+    pub(crate) fn invalidate_expired_device_keys(&self) -> Option<Instant> {
         let now = Instant::now();
         let state = self.state.lock();
         let grants_with_expiry = state
@@ -317,7 +317,7 @@ impl GrantTable {
     /// Invalidates the keys of all grants on the RDMA device. Called after the connection has
     /// closed. The grants' owners keep their memory.
     #[cfg(feature = "verbs")]
-    pub(crate) fn revoke_all_on_device(&self) {
+    pub(crate) fn invalidate_all_device_keys(&self) {
         let state = self.state.lock();
         let revocations: Vec<_> = state
             .entries_by_key
@@ -353,16 +353,16 @@ impl GrantTable {
             drop(state);
             return entry.reclaim_memory(is_sealing);
         }
-        let (sender, receiver) = oneshot::channel();
+        let (buffer_tx, buffer_rx) = oneshot::channel();
         let next_owner = if is_sealing {
-            NextOwner::SealCaller(sender)
+            NextOwner::SealCaller(buffer_tx)
         } else {
-            NextOwner::Released
+            NextOwner::Pool
         };
         occupied_entry.get_mut().memory = GrantedMemory::InUse(next_owner);
         drop(state);
         self.revoked_during_write.notify_waiters();
-        Err(receiver)
+        Err(buffer_rx)
     }
 
     /// A deliberate bug, which tests must detect. Returns a grant's memory to its pool without
@@ -411,10 +411,10 @@ impl GrantTable {
         }
         let entry = occupied_entry.remove();
         drop(state);
-        if let GrantedMemory::InUse(NextOwner::SealCaller(sender)) = entry.memory {
+        if let GrantedMemory::InUse(NextOwner::SealCaller(buffer_tx)) = entry.memory {
             // The send fails if the caller of `seal` has stopped waiting. The buffer is then
             // dropped, which returns it to its pool.
-            drop(sender.send(buffer));
+            drop(buffer_tx.send(buffer));
         }
     }
 }

@@ -56,7 +56,7 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
 }
 
 #[tokio::test]
-async fn grant_dropped_during_write_keeps_buffer_quarantined() {
+async fn buffer_is_held_until_write_ends() {
     let (pool, table, grant) = new_table_with_write_grant(0..4096);
     let granted_range = grant.remote();
     let incoming_write = table
@@ -129,7 +129,7 @@ fn grant_with_unlimited_ttl_never_expires() {
 async fn seal_does_not_revoke_newer_grant_with_same_key() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
-    let allocate_same_key = |_, _, _| Ok(GrantKey::Fixed(7));
+    let allocate_same_key = |_, _, _| Ok(GrantKeySource::Fixed(7));
     let create_grant = || {
         grant_write(
             &table,

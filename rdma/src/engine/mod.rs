@@ -38,7 +38,7 @@ pub(crate) struct QueuePair {
     pub(crate) grants: Arc<GrantTable>,
     pub(crate) receive_queue: ReceiveQueue,
     pub(crate) send_queue: SendQueue,
-    error: Mutex<Option<ConnectionError>>,
+    failure_reason: Mutex<Option<ConnectionError>>,
     failure_notify: Notify,
 }
 
@@ -53,7 +53,7 @@ impl QueuePair {
             grants: Arc::default(),
             receive_queue: ReceiveQueue::default(),
             send_queue: SendQueue::default(),
-            error: Mutex::new(None),
+            failure_reason: Mutex::new(None),
             failure_notify: Notify::new(),
         }
     }
@@ -63,20 +63,20 @@ impl QueuePair {
     ///
     /// Returns the outstanding operations. The provider must free their memory once no peer can
     /// access that memory. Returns `None` if the queue pair was already in the error state.
-    pub(crate) fn fail(
+    pub(crate) fn enter_error_state(
         &self,
         reason: ConnectionError,
         oldest_operation_error: OperationError,
     ) -> Option<Vec<send_queue::Operation>> {
         {
-            let mut error = self.error.lock();
-            if error.is_some() {
+            let mut failure_reason = self.failure_reason.lock();
+            if failure_reason.is_some() {
                 return None;
             }
-            *error = Some(reason);
+            *failure_reason = Some(reason);
         }
         self.grants.close();
-        let outstanding_operations = self.send_queue.fail(oldest_operation_error);
+        let outstanding_operations = self.send_queue.fail_all_operations(oldest_operation_error);
         self.receive_queue.close(reason);
         self.failure_notify.notify_waiters();
         if reason == ConnectionError::Closed || reason == ConnectionError::PeerClosed {
@@ -98,7 +98,7 @@ impl QueuePair {
     }
 
     pub(crate) fn error(&self) -> Option<ConnectionError> {
-        *self.error.lock()
+        *self.failure_reason.lock()
     }
 
     pub(crate) async fn wait_for_failure(&self) -> ConnectionError {

@@ -1,7 +1,7 @@
 //! The bounded, ordered queue of posted operations that the peer has not completed. Each entry owns
 //! the memory that its operation uses.
 //!
-//! Invariant: an entry is removed only when its operation completes or `fail` is called, never
+//! Invariant: an entry is removed only when its operation completes or `fail_all_operations` is called, never
 //! because a caller stopped waiting.
 
 use crate::config::SEND_QUEUE_OPERATIONS_MAX;
@@ -36,7 +36,7 @@ pub(crate) enum Completer {
     /// The operation has no completion of its own. It was posted together with a later operation,
     /// which reports the result for both.
     Unsignaled,
-    Unit(oneshot::Sender<Result<(), OperationError>>),
+    WithoutBuffer(oneshot::Sender<Result<(), OperationError>>),
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct PendingOperation {
     pub(crate) completion_sender: Completer,
     /// Used only by the `shm` transport, which writes each operation to a shared-memory ring. The
     /// ring position just past this operation, or `None` if it has not been written yet.
-    pub(crate) ring_end: Option<u64>,
+    pub(crate) ring_end_position: Option<u64>,
 }
 
 impl PendingOperation {
@@ -57,7 +57,7 @@ impl PendingOperation {
         // If the waiter is gone, `send` fails, and a READ's buffer is dropped and returns to its
         // pool.
         match (self.completion_sender, self.operation) {
-            (Completer::Unit(sender), operation) => {
+            (Completer::WithoutBuffer(sender), operation) => {
                 drop(operation);
                 let _ = sender.send(Ok(()));
             }
@@ -70,7 +70,7 @@ impl PendingOperation {
 
     fn report_failure(self, error: OperationError) -> Operation {
         match self.completion_sender {
-            Completer::Unit(sender) => drop(sender.send(Err(error))),
+            Completer::WithoutBuffer(sender) => drop(sender.send(Err(error))),
             Completer::Buffer(sender) => drop(sender.send(Err(error))),
             Completer::Unsignaled => {}
         }
@@ -79,13 +79,13 @@ impl PendingOperation {
 }
 
 pub(crate) struct SendQueue {
-    free_entries: Semaphore,
+    free_entry_permits: Semaphore,
     state: Mutex<SendQueueState>,
 }
 
 pub(crate) struct SendQueueState {
     /// Oldest first.
-    pub(crate) pending: VecDeque<PendingOperation>,
+    pub(crate) pending_operations: VecDeque<PendingOperation>,
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) last_sequence_number: u64,
     pub(crate) is_failed: bool,
@@ -97,13 +97,13 @@ pub(crate) struct SendQueueState {
 impl Default for SendQueue {
     fn default() -> Self {
         let state = SendQueueState {
-            pending: VecDeque::new(),
+            pending_operations: VecDeque::new(),
             last_sequence_number: 0,
             is_failed: false,
             head_first_seen: None,
         };
         Self {
-            free_entries: Semaphore::new(SEND_QUEUE_OPERATIONS_MAX),
+            free_entry_permits: Semaphore::new(SEND_QUEUE_OPERATIONS_MAX),
             state: Mutex::new(state),
         }
     }
@@ -112,13 +112,13 @@ impl Default for SendQueue {
 impl SendQueue {
     /// Whether the queue has space for this many operations.
     pub(crate) fn has_capacity(&self, operation_count: u32) -> bool {
-        self.free_entries.available_permits() >= operation_count as usize
+        self.free_entry_permits.available_permits() >= operation_count as usize
     }
 
     /// Reserves queue entries without waiting. Returns false if too few are free, or if another
     /// task is already waiting for entries.
     pub(crate) fn try_reserve(&self, operation_count: u32) -> Result<bool, OperationError> {
-        match self.free_entries.try_acquire_many(operation_count) {
+        match self.free_entry_permits.try_acquire_many(operation_count) {
             Ok(permits) => {
                 permits.forget();
                 Ok(true)
@@ -133,7 +133,7 @@ impl SendQueue {
         &self,
         operation_count: u32,
     ) -> Result<SendQueueReservation<'_>, OperationError> {
-        self.free_entries
+        self.free_entry_permits
             .acquire_many(operation_count)
             .await
             .map_err(|_| OperationError::Flushed)?
@@ -152,7 +152,7 @@ impl SendQueue {
     /// operation that it removes from `pending`.
     pub(crate) fn release(&self, operation_count: usize) {
         if operation_count > 0 {
-            self.free_entries.add_permits(operation_count);
+            self.free_entry_permits.add_permits(operation_count);
         }
     }
 
@@ -165,13 +165,13 @@ impl SendQueue {
         if sequence_number > state.last_sequence_number {
             return Err(OperationError::RemoteOperation);
         }
-        while let Some(front) = state.pending.front()
+        while let Some(front) = state.pending_operations.front()
             && front.sequence_number <= sequence_number
         {
             if matches!(front.operation, Operation::Read { .. }) {
                 return Err(OperationError::RemoteOperation);
             }
-            if let Some(front) = state.pending.pop_front() {
+            if let Some(front) = state.pending_operations.pop_front() {
                 front.report_success();
                 completed_count += 1;
             }
@@ -188,11 +188,14 @@ impl SendQueue {
         let completed_operations = {
             let mut state = self.state.lock();
             let completed_count = state
-                .pending
+                .pending_operations
                 .iter()
                 .take_while(|entry| entry.sequence_number <= sequence_number)
                 .count();
-            state.pending.drain(..completed_count).collect::<Vec<_>>()
+            state
+                .pending_operations
+                .drain(..completed_count)
+                .collect::<Vec<_>>()
         };
         let completed_count = completed_operations.len();
         completed_operations
@@ -204,19 +207,22 @@ impl SendQueue {
     /// Fails the oldest operation with `oldest_operation_error`, and all later ones with `Flushed`.
     /// If the oldest operation is unsignaled, the next signaled operation reports that error
     /// instead. Returns all operations with their memory.
-    pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
+    pub(crate) fn fail_all_operations(
+        &self,
+        oldest_operation_error: OperationError,
+    ) -> Vec<Operation> {
         let pending_operations = {
             let mut state = self.state.lock();
             state.is_failed = true;
-            std::mem::take(&mut state.pending)
+            std::mem::take(&mut state.pending_operations)
         };
-        self.free_entries.close();
+        self.free_entry_permits.close();
         let mut error = oldest_operation_error;
         let mut operations = Vec::with_capacity(pending_operations.len());
         for entry in pending_operations {
-            let has_completion = !matches!(entry.completion_sender, Completer::Unsignaled);
+            let is_signaled = !matches!(entry.completion_sender, Completer::Unsignaled);
             operations.push(entry.report_failure(error));
-            if has_completion {
+            if is_signaled {
                 error = OperationError::Flushed;
             }
         }
@@ -228,7 +234,10 @@ impl SendQueue {
     /// connection that keeps making progress does not time out.
     pub(crate) fn oldest_operation_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let (head_sequence_number, now) = (state.pending.front()?.sequence_number, Instant::now());
+        let (head_sequence_number, now) = (
+            state.pending_operations.front()?.sequence_number,
+            Instant::now(),
+        );
         let first_seen_at = state
             .head_first_seen
             .filter(|(sequence_number, _)| *sequence_number == head_sequence_number)
@@ -272,11 +281,11 @@ impl SendQueueState {
         }
         self.last_sequence_number += 1;
         let sequence_number = self.last_sequence_number;
-        self.pending.push_back(PendingOperation {
+        self.pending_operations.push_back(PendingOperation {
             sequence_number,
             operation,
             completion_sender,
-            ring_end: None,
+            ring_end_position: None,
         });
         Ok(sequence_number)
     }
@@ -289,7 +298,7 @@ mod tests {
 
     #[test]
     fn operation_age_counts_from_reaching_the_queue_head() {
-        const DELAY: Duration = Duration::from_millis(5);
+        const TIME_AT_HEAD: Duration = Duration::from_millis(5);
         let queue = SendQueue::default();
         for _ in 0..3 {
             let send_operation = Operation::Send {
@@ -297,14 +306,17 @@ mod tests {
             };
             queue
                 .lock()
-                .push(send_operation, Completer::Unit(oneshot::channel().0))
+                .push(
+                    send_operation,
+                    Completer::WithoutBuffer(oneshot::channel().0),
+                )
                 .unwrap();
         }
         for sequence_number in 0..3 {
             queue.complete_through(sequence_number).unwrap();
             assert_eq!(queue.oldest_operation_age(), Some(Duration::ZERO));
-            sleep(DELAY);
-            assert!(queue.oldest_operation_age() >= Some(DELAY));
+            sleep(TIME_AT_HEAD);
+            assert!(queue.oldest_operation_age() >= Some(TIME_AT_HEAD));
         }
         queue.complete_through(3).unwrap();
         assert_eq!(queue.oldest_operation_age(), None);

@@ -43,9 +43,9 @@ impl UnauthenticatedPeers {
     pub fn admit(self: &Arc<Self>) -> UnauthenticatedPeer {
         let mut state = self.state.lock();
         if state.eviction_signals.len() >= self.max_peers
-            && let Some((_, oldest_peer_notify)) = state.eviction_signals.pop_first()
+            && let Some((_, evicted_peer_notify)) = state.eviction_signals.pop_first()
         {
-            oldest_peer_notify.notify_one();
+            evicted_peer_notify.notify_one();
         }
         let eviction_notify = Arc::<Notify>::default();
         let activity_sequence = state.add_as_most_recent(eviction_notify.clone()).into();
@@ -117,32 +117,32 @@ mod tests {
     #[tokio::test]
     async fn oldest_peer_is_evicted() {
         let peers = UnauthenticatedPeers::new(2);
-        let (first, second) = (peers.admit(), peers.admit());
-        let third = peers.admit();
-        assert_eq!(first.unless_evicted(pending::<()>()).await, None);
-        assert_eq!(second.unless_evicted(ready(2)).await, Some(2));
+        let (first_peer, second_peer) = (peers.admit(), peers.admit());
+        let third_peer = peers.admit();
+        assert_eq!(first_peer.unless_evicted(pending::<()>()).await, None);
+        assert_eq!(second_peer.unless_evicted(ready(2)).await, Some(2));
         // A server drops the guard once the peer has authenticated. That frees capacity for another
         // peer.
-        drop(third);
-        let fourth = peers.admit();
-        assert!(is_still_admitted(&second).await && is_still_admitted(&fourth).await);
+        drop(third_peer);
+        let fourth_peer = peers.admit();
+        assert!(is_still_admitted(&second_peer).await && is_still_admitted(&fourth_peer).await);
         let _fifth = peers.admit();
-        assert!(is_still_admitted(&fourth).await);
-        assert_eq!(second.unless_evicted(pending::<()>()).await, None);
-        drop((first, second));
+        assert!(is_still_admitted(&fourth_peer).await);
+        assert_eq!(second_peer.unless_evicted(pending::<()>()).await, None);
+        drop((first_peer, second_peer));
         assert_eq!(peers.state.lock().eviction_signals.len(), 2);
     }
 
     #[tokio::test]
     async fn silent_peers_are_evicted_before_active_ones() {
         let peers = UnauthenticatedPeers::new(2);
-        let (first, second) = (peers.admit(), peers.admit());
-        first.mark_active();
-        let third = peers.admit();
-        assert!(is_still_admitted(&first).await && is_still_admitted(&third).await);
-        assert_eq!(second.unless_evicted(pending::<()>()).await, None);
-        second.mark_active();
-        drop((first, second, third));
+        let (active_peer, silent_peer) = (peers.admit(), peers.admit());
+        active_peer.mark_active();
+        let new_peer = peers.admit();
+        assert!(is_still_admitted(&active_peer).await && is_still_admitted(&new_peer).await);
+        assert_eq!(silent_peer.unless_evicted(pending::<()>()).await, None);
+        silent_peer.mark_active();
+        drop((active_peer, silent_peer, new_peer));
         assert!(peers.state.lock().eviction_signals.is_empty());
     }
 }

@@ -66,17 +66,17 @@ impl PageAllocator {
     /// Takes `page_count` pages out of a free run, beginning at `start_page`. Returns `start_page`.
     fn allocate_from_run(
         &mut self,
-        (run_len, first_page): (u32, u32),
+        (run_len, run_first_page): (u32, u32),
         start_page: u32,
         page_count: u32,
     ) -> u32 {
-        self.remove_run(first_page, run_len);
+        self.remove_run(run_first_page, run_len);
         let (pages_before, pages_after) = (
-            start_page - first_page,
-            first_page + run_len - start_page - page_count,
+            start_page - run_first_page,
+            run_first_page + run_len - start_page - page_count,
         );
         if pages_before > 0 {
-            self.insert_run(first_page, pages_before);
+            self.insert_run(run_first_page, pages_before);
         }
         if pages_after > 0 {
             self.insert_run(start_page + page_count, pages_after);

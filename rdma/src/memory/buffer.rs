@@ -104,9 +104,9 @@ impl Buffer {
             Backing::Pool(pages) => pages.offset(),
             Backing::Adopted { memory, start, .. } => memory.offset() + start,
             Backing::Part {
-                whole_buffer: whole,
+                whole_buffer,
                 start,
-            } => whole.pool_offset() + start,
+            } => whole_buffer.pool_offset() + start,
         }
     }
 
@@ -115,10 +115,7 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(_) => None,
             Backing::Adopted { memory, .. } => Some(memory),
-            Backing::Part {
-                whole_buffer: whole,
-                ..
-            } => whole.adopted_memory(),
+            Backing::Part { whole_buffer, .. } => whole_buffer.adopted_memory(),
         }
     }
 
@@ -140,10 +137,7 @@ impl Buffer {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
             Backing::Adopted { memory, .. } => &memory.pool,
-            Backing::Part {
-                whole_buffer: whole,
-                ..
-            } => whole.pool(),
+            Backing::Part { whole_buffer, .. } => whole_buffer.pool(),
         }
     }
 
@@ -162,14 +156,14 @@ impl Buffer {
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn duplicate_part_unsound(&self) -> Option<Self> {
         let Backing::Part {
-            whole_buffer: whole,
+            whole_buffer,
             start,
         } = &self.backing
         else {
             return None;
         };
         Self::from_part(
-            Arc::new(whole.duplicate_unsound()?),
+            Arc::new(whole_buffer.duplicate_unsound()?),
             *start..start + self.bytes,
         )
     }

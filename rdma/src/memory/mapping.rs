@@ -81,14 +81,14 @@ impl SealedMapping {
         bytes: usize,
         partitions: &[NumaPartition],
     ) -> io::Result<Self> {
-        Self::create_with_reserved_huge_pages(name, bytes, partitions).or_else(|error| {
+        Self::create_with_hugetlb(name, bytes, partitions).or_else(|error| {
             tracing::debug!(%error, "failed to allocate reserved huge pages; using ordinary shared memory instead");
             Self::create_on_numa_nodes(name, bytes, partitions)
         })
     }
 
     #[cfg(feature = "verbs")]
-    fn create_with_reserved_huge_pages(
+    fn create_with_hugetlb(
         name: &str,
         bytes: usize,
         partitions: &[NumaPartition],
@@ -249,9 +249,8 @@ impl SealedMapping {
 fn log_huge_page_hint() {
     let shmem_enabled =
         std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
-    if shmem_enabled.is_ok_and(|shmem_enabled| {
-        shmem_enabled.contains("[never]") || shmem_enabled.contains("[deny]")
-    }) {
+    if shmem_enabled.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]"))
+    {
         tracing::info!(
             "registered memory is not using huge pages; enable them with: echo advise > \
              /sys/kernel/mm/transparent_hugepage/shmem_enabled"

@@ -194,7 +194,7 @@ impl PagePool {
         page_count: u32,
         numa_node: Option<usize>,
     ) -> Result<LeasedPages, LeaseError> {
-        let receiver = {
+        let pages_rx = {
             let mut state = self.state.lock();
             if state.waiters.is_empty()
                 && let Some(first_page) =
@@ -209,23 +209,23 @@ impl PagePool {
             if state.waiters.len() >= WAITERS_MAX {
                 return Err(LeaseError::Overloaded);
             }
-            let (sender, receiver) = oneshot::channel();
+            let (pages_tx, pages_rx) = oneshot::channel();
             state.waiters.push_back(WaitingRequest {
                 page_count,
-                pages_tx: sender,
+                pages_tx,
             });
             self.has_waiters.store(true, Ordering::Release);
-            receiver
+            pages_rx
         };
-        let mut guard = WaiterGuard {
+        let mut waiter_guard = WaiterGuard {
             pool: self,
-            receiver: Some(receiver),
+            pages_rx: Some(pages_rx),
         };
         self.run_reclaim_callback();
-        match guard.receiver.as_mut() {
-            // Awaiting `receiver` cannot fail: the sender stays in the pool's queue until it sends,
+        match waiter_guard.pages_rx.as_mut() {
+            // Awaiting `pages_rx` cannot fail: the sender stays in the pool's queue until it sends,
             // and `self` keeps the pool alive.
-            Some(receiver) => receiver.await.map_err(|_| LeaseError::Overloaded),
+            Some(pages_rx) => pages_rx.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
     }
@@ -299,20 +299,20 @@ impl PagePool {
 /// Sends each waiter its pages. The caller must not hold the state lock, because the pages of a
 /// cancelled waiter are dropped here, which takes that lock.
 fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<LeasedPages>, LeasedPages)>) {
-    for (sender, pages) in served_waiters {
-        drop(sender.send(pages));
+    for (pages_tx, pages) in served_waiters {
+        drop(pages_tx.send(pages));
     }
 }
 
 /// Cancels a waiting request when dropped, and then serves the requests that it was blocking.
 struct WaiterGuard<'a> {
     pool: &'a Arc<PagePool>,
-    receiver: Option<oneshot::Receiver<LeasedPages>>,
+    pages_rx: Option<oneshot::Receiver<LeasedPages>>,
 }
 
 impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
-        drop(self.receiver.take());
+        drop(self.pages_rx.take());
         let served_waiters = self.pool.allocate_for_waiters(&mut self.pool.state.lock());
         send_pages_to_waiters(served_waiters);
     }

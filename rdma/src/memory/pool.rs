@@ -171,20 +171,28 @@ mod tests {
     async fn leases_are_served_in_order_of_arrival() {
         let pool = Pool::create("test", 4 * PAGE_BYTES).unwrap();
         let first_buffer = pool.lease(3 * PAGE_BYTES).await.unwrap();
-        let mut large_lease = Box::pin(pool.lease(4 * PAGE_BYTES));
-        assert!(timeout(SHORT_WAIT, &mut large_lease).await.is_err());
+        let mut large_lease_future = Box::pin(pool.lease(4 * PAGE_BYTES));
+        assert!(timeout(SHORT_WAIT, &mut large_lease_future).await.is_err());
         assert!(
             pool.try_lease(1).is_none(),
             "a new lease must not overtake a waiting one, even if a page is free"
         );
-        let mut small_lease = Box::pin(pool.lease(1));
-        assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
+        let mut small_lease_future = Box::pin(pool.lease(1));
+        assert!(timeout(SHORT_WAIT, &mut small_lease_future).await.is_err());
         drop(first_buffer);
-        let large_buffer = timeout(SHORT_WAIT, large_lease).await.unwrap().unwrap();
+        let large_buffer = timeout(SHORT_WAIT, large_lease_future)
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(large_buffer.len(), 4 * PAGE_BYTES);
-        assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
+        assert!(timeout(SHORT_WAIT, &mut small_lease_future).await.is_err());
         drop(large_buffer);
-        drop(timeout(SHORT_WAIT, small_lease).await.unwrap().unwrap());
+        drop(
+            timeout(SHORT_WAIT, small_lease_future)
+                .await
+                .unwrap()
+                .unwrap(),
+        );
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
@@ -192,12 +200,17 @@ mod tests {
     async fn cancelled_lease_unblocks_later_waiters() {
         let pool = Pool::create("test", 2 * PAGE_BYTES).unwrap();
         let buffer = pool.lease(1).await.unwrap();
-        let mut large_lease = Box::pin(pool.lease(2 * PAGE_BYTES));
-        assert!(timeout(SHORT_WAIT, &mut large_lease).await.is_err());
-        let mut small_lease = Box::pin(pool.lease(1));
-        assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
-        drop(large_lease);
-        drop(timeout(SHORT_WAIT, small_lease).await.unwrap().unwrap());
+        let mut large_lease_future = Box::pin(pool.lease(2 * PAGE_BYTES));
+        assert!(timeout(SHORT_WAIT, &mut large_lease_future).await.is_err());
+        let mut small_lease_future = Box::pin(pool.lease(1));
+        assert!(timeout(SHORT_WAIT, &mut small_lease_future).await.is_err());
+        drop(large_lease_future);
+        drop(
+            timeout(SHORT_WAIT, small_lease_future)
+                .await
+                .unwrap()
+                .unwrap(),
+        );
         drop(buffer);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }

@@ -7,17 +7,17 @@
 //!
 //! The block starts with these words (`ControlWord`), each in its own cache line:
 //!
-//! - Offset 0, `Produced`: total bytes written to the ring.
+//! - Offset 0, `ProducedBytes`: total bytes written to the ring.
 //! - Offset 64, `Completed`: number of the peer's operations that this end has executed, in order.
 //! - Offset 128, `Status`: 0, or the error with which this end rejected an operation of the peer.
 //!   The rejected operation is the one after the last completed one.
-//! - Offset 192, `ReadsDone`: number of this end's READs whose data has been copied from the peer's
+//! - Offset 192, `FinishedReadCount`: number of this end's READs whose data has been copied from the peer's
 //!   memory.
-//! - Offset 256, `Sleeping`: incremented whenever the task that serves this end sleeps or wakes.
+//! - Offset 256, `SleepCounter`: incremented whenever the task that serves this end sleeps or wakes.
 //!   An odd value means that the task is asleep.
-//! - Offset 320, `Awaited`: sequence number of the local operation whose completion must wake this
+//! - Offset 320, `AwaitedSequenceNumber`: sequence number of the local operation whose completion must wake this
 //!   end.
-//! - Offset 384, `Closed`: 0, `CLOSING` (1) or `PEER_ACCESS_STOPPED` (2).
+//! - Offset 384, `CloseState`: 0, `CLOSING` (1) or `PEER_ACCESS_STOPPED` (2).
 
 use super::peer::PeerMapping;
 use crate::memory::SealedMapping;
@@ -30,10 +30,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const RING_BYTES: u64 = 64 << 10;
 /// Size of a control block.
 pub(super) const CONTROL_BLOCK_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
-/// Value of the `Closed` word while this end is in the error state, but may still access the peer's
+/// Value of the `CloseState` word while this end is in the error state, but may still access the peer's
 /// memory.
 pub(super) const CLOSING: u64 = 1;
-/// Value of the `Closed` word once this end no longer accesses the peer's memory.
+/// Value of the `CloseState` word once this end no longer accesses the peer's memory.
 pub(super) const PEER_ACCESS_STOPPED: u64 = 2;
 
 const RING_OFFSET: usize = 4096;
@@ -42,13 +42,13 @@ const RING_OFFSET: usize = 4096;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(usize)]
 pub(super) enum ControlWord {
-    Produced = 0,
+    ProducedBytes = 0,
     Completed = 64,
     Status = 128,
-    ReadsDone = 192,
-    Sleeping = 256,
-    Awaited = 320,
-    Closed = 384,
+    FinishedReadCount = 192,
+    SleepCounter = 256,
+    AwaitedSequenceNumber = 320,
+    CloseState = 384,
 }
 
 /// This end's control block, which the peer can only read.
@@ -169,11 +169,11 @@ mod tests {
             let own_control = LocalControlBlock::create().unwrap();
             let peer_control = PeerControlBlock::map(own_control.file()).unwrap();
             own_control.write_ring(position, &bytes);
-            own_control.store(ControlWord::Produced, 7);
+            own_control.store(ControlWord::ProducedBytes, 7);
             let mut read_back = vec![0; bytes.len()];
             peer_control.read_ring(position, &mut read_back);
             prop_assert_eq!(read_back, bytes);
-            prop_assert_eq!((peer_control.load(ControlWord::Produced), peer_control.load(ControlWord::Completed)), (7, 0));
+            prop_assert_eq!((peer_control.load(ControlWord::ProducedBytes), peer_control.load(ControlWord::Completed)), (7, 0));
         }
     }
 }

@@ -43,15 +43,15 @@ impl WakeEvent {
 /// Wakes the reactor of the other end.
 pub(super) struct Doorbell {
     event_fd: OwnedFd,
-    /// The peer's sleep counter (`ControlWord::Sleeping`) when this end last woke the peer.
-    last_sleep_counter: AtomicU64,
+    /// The peer's sleep counter (`ControlWord::SleepCounter`) when this end last woke the peer.
+    sleep_counter_when_rung: AtomicU64,
 }
 
 impl Doorbell {
     pub(super) fn new(event_fd: OwnedFd) -> Self {
         Self {
             event_fd,
-            last_sleep_counter: AtomicU64::new(0),
+            sleep_counter_when_rung: AtomicU64::new(0),
         }
     }
 
@@ -62,10 +62,10 @@ impl Doorbell {
     /// checks for work again. At least one of the two therefore sees the other's store.
     pub(super) fn ring_if_asleep(&self, peer_control: &PeerControlBlock) {
         fence(Ordering::SeqCst);
-        let sleep_counter = peer_control.load(ControlWord::Sleeping);
+        let sleep_counter = peer_control.load(ControlWord::SleepCounter);
         if sleep_counter & 1 == 1
             && self
-                .last_sleep_counter
+                .sleep_counter_when_rung
                 .swap(sleep_counter, Ordering::Relaxed)
                 != sleep_counter
         {

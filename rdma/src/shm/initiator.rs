@@ -37,18 +37,18 @@ impl ShmLink {
         operations: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
         let mut last_sequence_number = 0;
-        let needs_wakeup = {
+        let is_out_of_space = {
             let mut send_state = self.queue_pair.send_queue.lock();
-            let mut ring = self.ring_producer.lock();
+            let mut ring_producer = self.ring_producer.lock();
             for (operation, completion_sender) in operations {
                 last_sequence_number = send_state.push(operation, completion_sender)?;
-                ring.backlog_len += 1;
+                ring_producer.backlog_len += 1;
             }
-            self.flush_backlog(&mut send_state, &mut ring);
-            ring.backlog_len > 0 || self.queue_pair.pool.has_waiters()
+            self.flush_backlog(&mut send_state, &mut ring_producer);
+            ring_producer.backlog_len > 0 || self.queue_pair.pool.has_waiters()
         };
         self.doorbell.ring_if_asleep(&self.peer_control);
-        if needs_wakeup {
+        if is_out_of_space {
             self.request_completion(last_sequence_number);
         }
         Ok(last_sequence_number)
@@ -63,7 +63,7 @@ impl ShmLink {
             sequence_number
         };
         self.own_control
-            .store_max(ControlWord::Awaited, sequence_number);
+            .store_max(ControlWord::AwaitedSequenceNumber, sequence_number);
         // The memory fence ensures that no completion is missed. Either the peer sees the store
         // above when it completes the operation, or the load below sees the completion.
         fence(Ordering::SeqCst);
@@ -82,20 +82,28 @@ impl ShmLink {
         let completed_count = self.peer_control.load(ControlWord::Completed);
         let (reap_result, should_wake_peer) = {
             let mut send_state = self.queue_pair.send_queue.lock();
-            let mut ring = self.ring_producer.lock();
+            let mut ring_producer = self.ring_producer.lock();
             if send_state.is_failed {
                 return;
             }
-            let previous_counters = (ring.produced_bytes, ring.finished_read_count);
-            let reap_result = self.complete_through(&mut send_state, &mut ring, completed_count);
-            self.flush_backlog(&mut send_state, &mut ring);
+            let previous_counters = (
+                ring_producer.produced_bytes,
+                ring_producer.finished_read_count,
+            );
+            let reap_result =
+                self.complete_through(&mut send_state, &mut ring_producer, completed_count);
+            self.flush_backlog(&mut send_state, &mut ring_producer);
             (
                 reap_result,
-                previous_counters != (ring.produced_bytes, ring.finished_read_count),
+                previous_counters
+                    != (
+                        ring_producer.produced_bytes,
+                        ring_producer.finished_read_count,
+                    ),
             )
         };
         match reap_result {
-            Ok(reaped_count) => self.queue_pair.send_queue.release(reaped_count),
+            Ok(newly_reaped_count) => self.queue_pair.send_queue.release(newly_reaped_count),
             Err(error) => self.fail(ConnectionError::Operation(error), error),
         }
         // Wake the peer only if there are new descriptors or finished READs for it to process.
@@ -121,9 +129,9 @@ impl ShmLink {
         if completed_count > ring.last_sequence_number {
             return Err(OperationError::RemoteOperation);
         }
-        let mut reaped_count = 0;
+        let mut newly_reaped_count = 0;
         while let Some(mut oldest_operation) = send_state
-            .pending
+            .pending_operations
             .pop_front_if(|oldest_operation| oldest_operation.sequence_number <= completed_count)
         {
             if let Operation::Read { buffer, source } = &mut oldest_operation.operation {
@@ -134,22 +142,27 @@ impl ShmLink {
                 }
                 ring.finished_read_count += 1;
                 self.own_control
-                    .store(ControlWord::ReadsDone, ring.finished_read_count);
+                    .store(ControlWord::FinishedReadCount, ring.finished_read_count);
             }
-            ring.freed_bytes = oldest_operation.ring_end.unwrap_or(ring.freed_bytes);
+            ring.freed_bytes = oldest_operation
+                .ring_end_position
+                .unwrap_or(ring.freed_bytes);
             oldest_operation.report_success();
-            reaped_count += 1;
+            newly_reaped_count += 1;
         }
         self.reaped_count
             .fetch_max(completed_count, Ordering::AcqRel);
-        Ok(reaped_count)
+        Ok(newly_reaped_count)
     }
 
     /// Moves backlogged operations into the ring, in order, while they fit.
     fn flush_backlog(&self, send_state: &mut SendQueueState, ring: &mut RingProducer) {
-        let backlog_start = send_state.pending.len().saturating_sub(ring.backlog_len);
-        for entry in send_state.pending.range_mut(backlog_start..) {
-            let (descriptor, message) = to_descriptor(entry);
+        let backlog_start = send_state
+            .pending_operations
+            .len()
+            .saturating_sub(ring.backlog_len);
+        for entry in send_state.pending_operations.range_mut(backlog_start..) {
+            let (descriptor, message) = descriptor_and_message(entry);
             let ring_end = ring.produced_bytes + descriptor.ring_bytes();
             if ring_end - ring.freed_bytes > RING_BYTES {
                 break;
@@ -161,14 +174,14 @@ impl ShmLink {
             ring.produced_bytes = ring_end;
             ring.last_sequence_number = entry.sequence_number;
             ring.backlog_len -= 1;
-            entry.ring_end = Some(ring_end);
+            entry.ring_end_position = Some(ring_end);
         }
         self.own_control
-            .store(ControlWord::Produced, ring.produced_bytes);
+            .store(ControlWord::ProducedBytes, ring.produced_bytes);
     }
 }
 
-fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
+fn descriptor_and_message(entry: &PendingOperation) -> (Descriptor, &[u8]) {
     match &entry.operation {
         Operation::Write {
             source,

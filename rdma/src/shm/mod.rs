@@ -56,7 +56,7 @@ use eventfd::{Doorbell, WakeEvent};
 use initiator::RingProducer;
 use parking_lot::Mutex;
 use peer::PeerMapping;
-pub(crate) use setup::{SetupFds, accept, bind, connect, read_request, write_reject};
+pub(crate) use setup::{SetupFds, accept, bind_socket, connect, receive_request, send_rejection};
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -129,14 +129,16 @@ impl ShmLink {
     /// Puts the connection in the error state. The buffers of outstanding WRITEs are quarantined
     /// (not reused) until the reactor knows that the peer has stopped copying from them.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
-        let Some(mut failed_operations) = self.queue_pair.fail(reason, oldest_operation_error)
+        let Some(mut failed_operations) = self
+            .queue_pair
+            .enter_error_state(reason, oldest_operation_error)
         else {
             return;
         };
         failed_operations.retain(|operation| matches!(operation, Operation::Write { .. }));
         self.quarantined_operations.lock().extend(failed_operations);
         self.own_control
-            .store(ControlWord::Closed, control::CLOSING);
+            .store(ControlWord::CloseState, control::CLOSING);
         self.doorbell.ring_unconditionally();
         self.failure_notify.notify_one();
     }
@@ -148,7 +150,7 @@ impl Drop for ShmLink {
     fn drop(&mut self) {
         let quarantined_operations = std::mem::take(self.quarantined_operations.get_mut());
         if !quarantined_operations.is_empty()
-            && self.peer_control.load(ControlWord::Closed) != control::PEER_ACCESS_STOPPED
+            && self.peer_control.load(ControlWord::CloseState) != control::PEER_ACCESS_STOPPED
         {
             tracing::warn!(
                 operations = quarantined_operations.len(),

@@ -25,9 +25,9 @@ const FAULT_AROUND_BYTES: usize = 64 << 10;
 pub(super) struct PeerMapping {
     base_address: NonNull<u8>,
     bytes: usize,
-    /// The blocks that were read since the last `release_pages`, by index. A block is
+    /// The blocks that were read since the last `release_resident_pages`, by index. A block is
     /// `FAULT_AROUND_BYTES` long.
-    resident_blocks: Mutex<BTreeSet<usize>>,
+    resident_block_indexes: Mutex<BTreeSet<usize>>,
 }
 
 // SAFETY: the mapping is valid on every thread until `drop`; it is only read, by raw copies and
@@ -69,7 +69,7 @@ impl PeerMapping {
         Ok(Self {
             base_address,
             bytes,
-            resident_blocks: Mutex::default(),
+            resident_block_indexes: Mutex::default(),
         })
     }
 
@@ -101,13 +101,13 @@ impl PeerMapping {
                 buffer.len(),
             );
         };
-        let mut resident_blocks = self.resident_blocks.lock();
-        resident_blocks.extend(
+        let mut resident_block_indexes = self.resident_block_indexes.lock();
+        resident_block_indexes.extend(
             offset / FAULT_AROUND_BYTES..(offset + buffer.len()).div_ceil(FAULT_AROUND_BYTES),
         );
-        if resident_blocks.len() * FAULT_AROUND_BYTES > RESIDENT_BYTES_MAX {
-            resident_blocks.clear();
-            self.release_pages();
+        if resident_block_indexes.len() * FAULT_AROUND_BYTES > RESIDENT_BYTES_MAX {
+            resident_block_indexes.clear();
+            self.release_resident_pages();
         }
         true
     }
@@ -124,7 +124,7 @@ impl PeerMapping {
         Bytes::from_owner(ExportMapping(self))
     }
 
-    fn release_pages(&self) {
+    fn release_resident_pages(&self) {
         // SAFETY: the range is this mapping. It is shared and read-only, so dropping its pages
         // loses nothing; the next access maps them again.
         let result = unsafe {

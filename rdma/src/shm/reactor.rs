@@ -45,13 +45,13 @@ struct Reactor<'a> {
     consumed_bytes: u64,
     /// Number of the peer's operations that have been executed.
     completed_count: u64,
-    /// The value of `completed_count` when `notify_peer` last ran.
+    /// The value of `completed_count` when `notify_peer_of_completions` last ran.
     last_notified_count: u64,
     /// Local memory that the peer's READs may still be copying from, oldest first. These references
     /// keep it from being reused.
     pinned_read_sources: VecDeque<Frozen>,
     /// Total number of entries removed from `pinned_read_sources`, for comparison with the peer's
-    /// `ReadsDone` counter.
+    /// `FinishedReadCount` counter.
     unpinned_count: u64,
     sleep_counter: u64,
     bytes_since_yield: usize,
@@ -87,10 +87,10 @@ impl<'a> Reactor<'a> {
         let link = self.link;
         // Load the peer's close state before reading the ring. This ensures that we execute every
         // operation that the peer posted before it closed or died.
-        let peer_close_state = link.peer_control.load(ControlWord::Closed);
+        let peer_close_state = link.peer_control.load(ControlWord::CloseState);
         let is_peer_gone = self.is_peer_gone;
-        let ring_result = self.process_ring().await;
-        self.notify_peer();
+        let ring_result = self.execute_peer_operations().await;
+        self.notify_peer_of_completions();
         if let Err(error) = ring_result
             && error != OperationError::Flushed
         {
@@ -108,13 +108,13 @@ impl<'a> Reactor<'a> {
         // Test the `Closed` word, not the queue pair's error state. Another thread may still be
         // inside `fail`, and until that call finishes, a READ may be copying from the peer's
         // memory. `fail` sets the word only after such copies have ended.
-        link.own_control.load(ControlWord::Closed) >= CLOSING
+        link.own_control.load(ControlWord::CloseState) >= CLOSING
     }
 
     /// Executes all operations in the peer's ring.
-    async fn process_ring(&mut self) -> Result<(), OperationError> {
+    async fn execute_peer_operations(&mut self) -> Result<(), OperationError> {
         loop {
-            let produced_bytes = self.link.peer_control.load(ControlWord::Produced);
+            let produced_bytes = self.link.peer_control.load(ControlWord::ProducedBytes);
             if produced_bytes == self.consumed_bytes {
                 return Ok(());
             }
@@ -134,7 +134,7 @@ impl<'a> Reactor<'a> {
                 self.bytes_since_yield += OPERATION_COST_BYTES;
                 if self.bytes_since_yield >= BYTES_PER_YIELD {
                     self.bytes_since_yield = 0;
-                    self.notify_peer();
+                    self.notify_peer_of_completions();
                     tokio::task::yield_now().await;
                 }
             }
@@ -247,7 +247,7 @@ impl<'a> Reactor<'a> {
         if link.queue_pair.receive_queue.has_space() {
             return Ok(());
         }
-        self.notify_peer();
+        self.notify_peer_of_completions();
         let space_available = link
             .queue_pair
             .receive_queue
@@ -256,13 +256,13 @@ impl<'a> Reactor<'a> {
         loop {
             self.sleep_counter += 2;
             link.own_control
-                .store(ControlWord::Sleeping, self.sleep_counter - 1);
+                .store(ControlWord::SleepCounter, self.sleep_counter - 1);
             fence(Ordering::SeqCst);
             link.reap_completions();
             self.unpin_finished_reads();
             tokio::select! {
                 result = &mut space_available => {
-                    link.own_control.store(ControlWord::Sleeping, self.sleep_counter);
+                    link.own_control.store(ControlWord::SleepCounter, self.sleep_counter);
                     return result;
                 }
                 () = link.wake_event.wait() => {}
@@ -272,12 +272,17 @@ impl<'a> Reactor<'a> {
 
     /// Wakes the peer if it is asleep and is waiting for one of the operations that have completed
     /// since the previous call.
-    fn notify_peer(&mut self) {
+    fn notify_peer_of_completions(&mut self) {
         if self.completed_count == self.last_notified_count {
             return;
         }
         fence(Ordering::SeqCst);
-        if self.link.peer_control.load(ControlWord::Awaited) > self.last_notified_count {
+        if self
+            .link
+            .peer_control
+            .load(ControlWord::AwaitedSequenceNumber)
+            > self.last_notified_count
+        {
             self.link.doorbell.ring_if_asleep(&self.link.peer_control);
         }
         self.last_notified_count = self.completed_count;
@@ -285,8 +290,10 @@ impl<'a> Reactor<'a> {
 
     /// Releases the memory of the READs that the peer has finished copying.
     fn unpin_finished_reads(&mut self) {
-        let reads_done = self.link.peer_control.load(ControlWord::ReadsDone);
-        while self.unpinned_count < reads_done && self.pinned_read_sources.pop_front().is_some() {
+        let finished_read_count = self.link.peer_control.load(ControlWord::FinishedReadCount);
+        while self.unpinned_count < finished_read_count
+            && self.pinned_read_sources.pop_front().is_some()
+        {
             self.unpinned_count += 1;
         }
     }
@@ -295,12 +302,12 @@ impl<'a> Reactor<'a> {
     /// is ignored, because a faulty peer could otherwise cause a busy loop.
     fn has_work(&self) -> bool {
         let peer_control = &self.link.peer_control;
-        peer_control.load(ControlWord::Produced) != self.consumed_bytes
+        peer_control.load(ControlWord::ProducedBytes) != self.consumed_bytes
             || peer_control.load(ControlWord::Completed)
                 > self.link.reaped_count.load(Ordering::Acquire)
             || (!self.pinned_read_sources.is_empty()
-                && peer_control.load(ControlWord::ReadsDone) > self.unpinned_count)
-            || peer_control.load(ControlWord::Closed) != 0
+                && peer_control.load(ControlWord::FinishedReadCount) > self.unpinned_count)
+            || peer_control.load(ControlWord::CloseState) != 0
             || peer_control.load(ControlWord::Status) != 0
     }
 
@@ -311,7 +318,7 @@ impl<'a> Reactor<'a> {
         }
         self.sleep_counter += 2;
         link.own_control
-            .store(ControlWord::Sleeping, self.sleep_counter - 1);
+            .store(ControlWord::SleepCounter, self.sleep_counter - 1);
         fence(Ordering::SeqCst);
         if !self.has_work() {
             tokio::select! {
@@ -321,7 +328,7 @@ impl<'a> Reactor<'a> {
             }
         }
         link.own_control
-            .store(ControlWord::Sleeping, self.sleep_counter);
+            .store(ControlWord::SleepCounter, self.sleep_counter);
     }
 
     /// Spins for the configured time, and returns whether work arrived.
@@ -349,12 +356,12 @@ impl<'a> Reactor<'a> {
     async fn stop(&mut self) {
         let link = self.link;
         link.own_control
-            .store(ControlWord::Closed, PEER_ACCESS_STOPPED);
+            .store(ControlWord::CloseState, PEER_ACCESS_STOPPED);
         // Shutdown takes only a few wake-ups, so it ignores the `Sleeping` word. Each end signals
         // the other's eventfd unconditionally.
         link.doorbell.ring_unconditionally();
         while !self.is_peer_gone
-            && link.peer_control.load(ControlWord::Closed) != PEER_ACCESS_STOPPED
+            && link.peer_control.load(ControlWord::CloseState) != PEER_ACCESS_STOPPED
         {
             tokio::select! {
                 () = link.wake_event.wait() => {}

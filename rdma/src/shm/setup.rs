@@ -41,7 +41,7 @@ pub(super) struct PeerResources {
 
 /// Binds a socket at `path`, replacing a stale one. Creates the parent directory, since `/run` is
 /// empty after each boot.
-pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
+pub(crate) fn bind_socket(path: &Path) -> io::Result<UnixListener> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
         match std::os::unix::net::UnixStream::connect(path) {
@@ -67,7 +67,7 @@ pub(crate) async fn connect(
     let encryption_offer = local_end.payload_encryption_offer();
     let request = Setup {
         encryption: encryption_offer,
-        ..local_end.setup_message(SetupKind::Request, Provider::Shm, private_data)
+        ..local_end.build_setup_message(SetupKind::Request, Provider::Shm, private_data)
     };
     let request_bytes = request
         .encode(&session.key, Role::Initiator)
@@ -91,7 +91,7 @@ pub(crate) async fn connect(
         )
         .await?;
     let peer_resources = map_peer_resources(&response, setup_fds)?;
-    let queue_pair = local_end.new_queue_pair(response.private_data, encryption_state);
+    let queue_pair = local_end.new_connected_queue_pair(response.private_data, encryption_state);
     Ok(ShmLink::start(
         queue_pair,
         own_control,
@@ -114,9 +114,9 @@ pub(crate) async fn accept(
     let is_encrypted = match encryption_offer.negotiate(request.encryption) {
         Ok(is_encrypted) => is_encrypted,
         Err(error) => {
-            write_reject(
+            send_rejection(
                 &socket,
-                &local_end.encryption_required_message(Provider::Shm),
+                &local_end.build_encryption_required_message(Provider::Shm),
                 &session.key,
             )
             .await?;
@@ -126,9 +126,9 @@ pub(crate) async fn accept(
     let peer_resources = match map_peer_resources(&request, setup_fds) {
         Ok(peer_resources) => peer_resources,
         Err(error) => {
-            write_reject(
+            send_rejection(
                 &socket,
-                &local_end.setup_message(SetupKind::Reject, Provider::Shm, Vec::new()),
+                &local_end.build_setup_message(SetupKind::Reject, Provider::Shm, Vec::new()),
                 &session.key,
             )
             .await?;
@@ -136,7 +136,7 @@ pub(crate) async fn accept(
         }
     };
     let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
-    let response = local_end.accept_message(Provider::Shm, is_encrypted, private_data);
+    let response = local_end.build_accept_message(Provider::Shm, is_encrypted, private_data);
     let response_bytes = response
         .encode(&session.key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
@@ -153,7 +153,7 @@ pub(crate) async fn accept(
     let encryption_state = session
         .into_encryption_state(&mut socket, encryption_offer, is_encrypted)
         .await?;
-    let queue_pair = local_end.new_queue_pair(request.private_data, encryption_state);
+    let queue_pair = local_end.new_connected_queue_pair(request.private_data, encryption_state);
     Ok(ShmLink::start(
         queue_pair,
         own_control,
@@ -164,14 +164,14 @@ pub(crate) async fn accept(
     ))
 }
 
-pub(crate) async fn read_request(
+pub(crate) async fn receive_request(
     socket: &UnixStream,
     session_key: &ClusterKey,
 ) -> Result<(Setup, SetupFds), ConnectError> {
     receive_setup(socket, session_key, Role::Initiator).await
 }
 
-pub(crate) async fn write_reject(
+pub(crate) async fn send_rejection(
     socket: &UnixStream,
     rejection: &Setup,
     session_key: &ClusterKey,
@@ -236,7 +236,7 @@ async fn receive_setup(
     let mut bytes = [0; SETUP_BYTES];
     let mut received_fds = Vec::new();
     let mut total_received_bytes = 0;
-    while let Some(rest) = bytes
+    while let Some(unfilled_bytes) = bytes
         .get_mut(total_received_bytes..)
         .filter(|rest| !rest.is_empty())
     {
@@ -247,7 +247,7 @@ async fn receive_setup(
                 let mut ancillary_data = RecvAncillaryBuffer::new(&mut cmsg_buffer);
                 let result = recvmsg(
                     socket,
-                    &mut [IoSliceMut::new(rest)],
+                    &mut [IoSliceMut::new(unfilled_bytes)],
                     &mut ancillary_data,
                     RecvFlags::CMSG_CLOEXEC,
                 )?;

@@ -21,38 +21,38 @@ use rustix::event::{EventfdFlags, eventfd};
 use std::time::Duration;
 
 const CONTROL_WORDS: [ControlWord; 7] = [
-    ControlWord::Produced,
+    ControlWord::ProducedBytes,
     ControlWord::Completed,
     ControlWord::Status,
-    ControlWord::ReadsDone,
-    ControlWord::Sleeping,
-    ControlWord::Awaited,
-    ControlWord::Closed,
+    ControlWord::FinishedReadCount,
+    ControlWord::SleepCounter,
+    ControlWord::AwaitedSequenceNumber,
+    ControlWord::CloseState,
 ];
 
 /// A connection under test. The test acts as the malicious peer through `control` and `socket`. The
 /// other two fields belong to the honest end.
 struct MaliciousPeer {
-    link: Arc<ShmLink>,
-    connection: Connection,
-    control: LocalControlBlock,
+    honest_link: Arc<ShmLink>,
+    honest_connection: Connection,
+    control_block: LocalControlBlock,
     socket: UnixStream,
 }
 
 impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
-        let (control, peer_pool) = (
+        let (control_block, peer_pool) = (
             LocalControlBlock::create().unwrap(),
             SealedMapping::create("malicious-peer", 1 << 16).unwrap(),
         );
         let peer_resources = setup::PeerResources {
-            control: PeerControlBlock::map(control.file()).unwrap(),
+            control: PeerControlBlock::map(control_block.file()).unwrap(),
             pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),
             doorbell: Doorbell::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap()),
         };
         let (honest_socket, socket) = UnixStream::pair().unwrap();
         let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
-        let link = ShmLink::start(
+        let honest_link = ShmLink::start(
             queue_pair,
             LocalControlBlock::create().unwrap(),
             WakeEvent::new().unwrap(),
@@ -66,33 +66,33 @@ impl MaliciousPeer {
             ClusterKey::generate(),
             4096,
         );
-        let connection = Connection::new(OpenLink::new(
-            Link::Shm(link.clone()),
+        let honest_connection = Connection::new(OpenLink::new(
+            Link::Shm(honest_link.clone()),
             Domain::open(config).unwrap(),
         ));
         Self {
-            link,
-            connection,
-            control,
+            honest_link,
+            honest_connection,
+            control_block,
             socket,
         }
     }
 
     fn wake_honest_end(&self) {
-        rustix::io::write(self.link.wake_event.file(), &1u64.to_ne_bytes()).unwrap();
+        rustix::io::write(self.honest_link.wake_event.file(), &1u64.to_ne_bytes()).unwrap();
     }
 }
 
 fn descriptor_or_garbage() -> impl Strategy<Value = Vec<u8>> {
-    let well_formed = (
+    let well_formed_descriptor = (
         any::<u64>(),
         any::<u64>(),
         any::<u32>(),
         any::<u64>(),
         0u8..3,
     )
-        .prop_map(|(key, address, bytes, offset, kind)| {
-            let descriptor = match kind {
+        .prop_map(|(key, address, bytes, offset, kind_choice)| {
+            let descriptor = match kind_choice {
                 0 => Descriptor::Write {
                     key,
                     address,
@@ -109,7 +109,10 @@ fn descriptor_or_garbage() -> impl Strategy<Value = Vec<u8>> {
             };
             descriptor.encode().to_vec()
         });
-    prop_oneof![well_formed, prop::collection::vec(any::<u8>(), 0..200)]
+    prop_oneof![
+        well_formed_descriptor,
+        prop::collection::vec(any::<u8>(), 0..200)
+    ]
 }
 
 proptest! {
@@ -127,27 +130,27 @@ proptest! {
             let peer = MaliciousPeer::new(&pool);
             let mut granted_buffer = pool.try_lease(4096).unwrap();
             granted_buffer.fill(0xee);
-            let grant = grant_write(&peer.link.queue_pair.grants, granted_buffer, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
+            let grant = grant_write(&peer.honest_link.queue_pair.grants, granted_buffer, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
             let mut completions = Vec::new();
             for _ in 0..read_count {
                 let buffer = pool.try_lease(64).unwrap();
                 let source = Remote { address: control_values[0], bytes: 64, key: 0 };
-                completions.push(peer.connection.post_read(buffer, source).await.unwrap());
+                completions.push(peer.honest_connection.post_read(buffer, source).await.unwrap());
             }
-            peer.control.write_ring(0, &ring_contents);
+            peer.control_block.write_ring(0, &ring_contents);
             for (word, value) in CONTROL_WORDS.into_iter().zip(control_values) {
-                peer.control.store(word, value);
+                peer.control_block.store(word, value);
             }
             peer.wake_honest_end();
             tokio::time::sleep(Duration::from_millis(1)).await;
             // Whatever the peer wrote, a hangup ends the connection and frees all memory.
             drop(peer.socket);
             tokio::time::timeout(Duration::from_secs(5), async {
-                peer.connection.closed().await;
+                peer.honest_connection.closed().await;
                 for completion in completions {
                     let _ = completion.await;
                 }
-                peer.link.shutdown.wait().await;
+                peer.honest_link.shutdown.wait().await;
             }).await.unwrap();
             let sealed_buffer = grant.seal().await;
             assert!(sealed_buffer.iter().all(|byte| *byte == 0xee), "memory must not be written without the grant's key");
@@ -162,13 +165,14 @@ async fn connection_error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -
     let peer = MaliciousPeer::new(&pool);
     tamper(&peer);
     peer.wake_honest_end();
-    tokio::time::timeout(Duration::from_secs(5), peer.connection.closed())
+    tokio::time::timeout(Duration::from_secs(5), peer.honest_connection.closed())
         .await
         .unwrap();
-    let error = peer.connection.error().unwrap();
-    peer.control.store(ControlWord::Closed, PEER_ACCESS_STOPPED);
+    let error = peer.honest_connection.error().unwrap();
+    peer.control_block
+        .store(ControlWord::CloseState, PEER_ACCESS_STOPPED);
     peer.wake_honest_end();
-    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
+    tokio::time::timeout(Duration::from_secs(5), peer.honest_link.shutdown.wait())
         .await
         .unwrap();
     error
@@ -179,26 +183,31 @@ async fn each_protocol_violation_yields_the_expected_error() {
     let protocol_error = ConnectionError::Rejected(OperationError::RemoteOperation);
     assert_eq!(
         connection_error_after_tampering(|peer| peer
-            .control
-            .store(ControlWord::Produced, RING_BYTES + 1))
+            .control_block
+            .store(ControlWord::ProducedBytes, RING_BYTES + 1))
         .await,
         protocol_error
     );
     assert_eq!(
-        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 39))
-            .await,
+        connection_error_after_tampering(|peer| peer
+            .control_block
+            .store(ControlWord::ProducedBytes, 39))
+        .await,
         protocol_error
     );
     assert_eq!(
-        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 40))
-            .await,
+        connection_error_after_tampering(|peer| peer
+            .control_block
+            .store(ControlWord::ProducedBytes, 40))
+        .await,
         protocol_error
     );
     let error_after_send = |bytes, produced_bytes| {
         connection_error_after_tampering(move |peer| {
-            peer.control
+            peer.control_block
                 .write_ring(0, &Descriptor::Send { bytes }.encode());
-            peer.control.store(ControlWord::Produced, produced_bytes);
+            peer.control_block
+                .store(ControlWord::ProducedBytes, produced_bytes);
         })
     };
     assert_eq!(error_after_send(64, 48).await, protocol_error);
@@ -207,16 +216,22 @@ async fn each_protocol_violation_yields_the_expected_error() {
         ConnectionError::Rejected(OperationError::MessageTooLong)
     );
     assert_eq!(
-        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Completed, 1))
-            .await,
+        connection_error_after_tampering(|peer| peer
+            .control_block
+            .store(ControlWord::Completed, 1))
+        .await,
         ConnectionError::Operation(OperationError::RemoteOperation)
     );
     assert_eq!(
-        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Status, 10)).await,
+        connection_error_after_tampering(|peer| peer.control_block.store(ControlWord::Status, 10))
+            .await,
         ConnectionError::Operation(OperationError::RemoteAccess)
     );
     assert_eq!(
-        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Closed, 1)).await,
+        connection_error_after_tampering(|peer| peer
+            .control_block
+            .store(ControlWord::CloseState, 1))
+        .await,
         ConnectionError::PeerClosed
     );
     assert_eq!(CONTROL_BLOCK_BYTES, 4096 + RING_BYTES as usize);
@@ -234,7 +249,7 @@ async fn write_from_beyond_peer_pool_is_rejected() {
         (u64::MAX, false),
     ] {
         let peer = MaliciousPeer::new(&pool);
-        let grants = &peer.link.queue_pair.grants;
+        let grants = &peer.honest_link.queue_pair.grants;
         let grant = grant_write(
             grants,
             pool.try_lease(64).unwrap(),
@@ -255,13 +270,14 @@ async fn write_from_beyond_peer_pool_is_rejected() {
             offset: source_offset,
             immediate: Some(3),
         };
-        peer.control.write_ring(0, &descriptor.encode());
-        peer.control
-            .store(ControlWord::Produced, descriptor.ring_bytes());
+        peer.control_block.write_ring(0, &descriptor.encode());
+        peer.control_block
+            .store(ControlWord::ProducedBytes, descriptor.ring_bytes());
         peer.wake_honest_end();
-        let recv_result = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
-            .await
-            .unwrap();
+        let recv_result =
+            tokio::time::timeout(Duration::from_secs(5), peer.honest_connection.recv())
+                .await
+                .unwrap();
         assert_eq!(recv_result.is_ok(), is_valid, "offset {source_offset}");
     }
 }
@@ -276,24 +292,25 @@ async fn failed_write_buffer_is_held_until_peer_stops() {
         bytes: 4096,
         key: 0,
     };
-    let source = pool.try_lease(4096).unwrap().freeze();
+    let write_source = pool.try_lease(4096).unwrap().freeze();
     let completion = peer
-        .connection
-        .post_write(source, invalid_destination, None)
+        .honest_connection
+        .post_write(write_source, invalid_destination, None)
         .await
         .unwrap();
-    peer.link
+    peer.honest_link
         .fail(ConnectionError::Closed, OperationError::Flushed);
     assert_eq!(completion.await, Err(OperationError::Flushed));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(pool.free_bytes(), 0);
     assert_eq!(
-        peer.link.own_control.load(ControlWord::Closed),
+        peer.honest_link.own_control.load(ControlWord::CloseState),
         PEER_ACCESS_STOPPED
     );
-    peer.control.store(ControlWord::Closed, PEER_ACCESS_STOPPED);
+    peer.control_block
+        .store(ControlWord::CloseState, PEER_ACCESS_STOPPED);
     peer.wake_honest_end();
-    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
+    tokio::time::timeout(Duration::from_secs(5), peer.honest_link.shutdown.wait())
         .await
         .unwrap();
     assert_eq!(pool.free_bytes(), 4096);
@@ -311,14 +328,14 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
         key: 0,
     };
     let read_completion = peer
-        .connection
+        .honest_connection
         .post_read(pool.try_lease(64).unwrap(), read_source)
         .await
         .unwrap();
-    let source = pool.try_lease(64).unwrap().freeze();
+    let granted_memory = pool.try_lease(64).unwrap().freeze();
     let grant = grant_read(
-        &peer.link.queue_pair.grants,
-        &source,
+        &peer.honest_link.queue_pair.grants,
+        &granted_memory,
         0..64,
         Duration::from_secs(9),
         crate::engine::grants::random_key,
@@ -334,26 +351,29 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
         address,
         bytes,
     };
-    peer.control.write_ring(0, &descriptor.encode());
-    peer.control
+    peer.control_block.write_ring(0, &descriptor.encode());
+    peer.control_block
         .write_ring(descriptor.ring_bytes(), &descriptor.encode());
-    peer.control.store(ControlWord::Completed, 1);
-    peer.control
-        .store(ControlWord::Produced, descriptor.ring_bytes());
+    peer.control_block.store(ControlWord::Completed, 1);
+    peer.control_block
+        .store(ControlWord::ProducedBytes, descriptor.ring_bytes());
     peer.wake_honest_end();
     assert!(read_completion.await.is_ok());
-    peer.control.store(ControlWord::ReadsDone, 1);
-    peer.control
-        .store(ControlWord::Produced, 2 * descriptor.ring_bytes());
+    peer.control_block.store(ControlWord::FinishedReadCount, 1);
+    peer.control_block
+        .store(ControlWord::ProducedBytes, 2 * descriptor.ring_bytes());
     peer.wake_honest_end();
-    while peer.link.own_control.load(ControlWord::Completed) < 2 {
+    while peer.honest_link.own_control.load(ControlWord::Completed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    peer.control.store(ControlWord::Completed, 0);
-    peer.control.store(ControlWord::ReadsDone, 0);
+    peer.control_block.store(ControlWord::Completed, 0);
+    peer.control_block.store(ControlWord::FinishedReadCount, 0);
     peer.wake_honest_end();
     // On a single thread, a busy-looping reactor would keep the timer from firing.
     tokio::time::sleep(Duration::from_millis(20)).await;
-    assert!(peer.connection.is_connected());
-    assert_eq!(peer.link.own_control.load(ControlWord::Sleeping) & 1, 1);
+    assert!(peer.honest_connection.is_connected());
+    assert_eq!(
+        peer.honest_link.own_control.load(ControlWord::SleepCounter) & 1,
+        1
+    );
 }

@@ -79,7 +79,10 @@ impl Frame {
             Self::Send { sequence, bytes } => (3, 0, bytes, sequence, 0, 0, 0),
             Self::Ack { sequence } => (4, 0, 0, sequence, 0, 0, 0),
             Self::ReadData { sequence, bytes } => (5, 0, bytes, sequence, 0, 0, 0),
-            Self::Reject { sequence, code } => (6, 0, 0, sequence, 0, 0, code),
+            Self::Reject {
+                sequence,
+                code: error_code,
+            } => (6, 0, 0, sequence, 0, 0, error_code),
             Self::Bye => (7, 0, 0, 0, 0, 0, 0),
         };
         let mut header = [0; HEADER_BYTES];

@@ -45,7 +45,7 @@ use writer::{Outbox, Payload};
 /// Idle time before the first keep-alive probe, and the interval between probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of unanswered probes that end the connection.
-const KEEP_ALIVE_PROBES: u32 = 3;
+const KEEP_ALIVE_PROBE_COUNT: u32 = 3;
 /// The connection ends if sent data stays unacknowledged by the peer's kernel for this long.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -101,7 +101,7 @@ impl TcpLink {
                 self.outbox.push(frame, payload);
             }
         }
-        self.flush();
+        self.flush_outbox();
         Ok(last_sequence_number)
     }
 
@@ -120,15 +120,18 @@ impl TcpLink {
         // A TCP peer never reads this process's memory, so the operations' buffers can be freed
         // immediately. If a frame is only partly written, `outbox` (the queue of outgoing frames)
         // keeps its payload alive.
-        if let Some(pending_operations) = self.queue_pair.fail(reason, oldest_operation_error) {
+        if let Some(pending_operations) = self
+            .queue_pair
+            .enter_error_state(reason, oldest_operation_error)
+        {
             drop(pending_operations);
             self.outbox.finish(final_frame.unwrap_or(Frame::Bye));
-            self.flush();
+            self.flush_outbox();
             self.outbox.wake_writer_task();
         }
     }
 
-    fn flush(&self) {
+    fn flush_outbox(&self) {
         self.outbox.flush(&self.stream);
     }
 }
@@ -178,7 +181,7 @@ pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEP_ALIVE_INTERVAL.scaled())?;
     sockopt::set_tcp_keepintvl(stream, KEEP_ALIVE_INTERVAL.scaled())?;
-    sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
+    sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBE_COUNT)?;
     let user_timeout_ms = u32::try_from(TCP_USER_TIMEOUT.scaled().as_millis()).unwrap_or(u32::MAX);
     sockopt::set_tcp_user_timeout(stream, user_timeout_ms)?;
     Ok(())

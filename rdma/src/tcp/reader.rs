@@ -37,40 +37,42 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the reader stopped.
 enum StopReason {
-    /// The stream ended or broke without a `Bye`.
+    /// The stream ended or broke without a `PeerClosed`.
     Disconnected,
-    /// The peer sent `Bye`.
-    Bye,
+    /// The peer sent `PeerClosed`.
+    PeerClosed,
     /// This end has entered the error state.
     LocalFailure,
     /// The peer rejected one of this end's operations, or sent an invalid response.
     RejectedByPeer(OperationError),
     /// This end rejected a request from the peer. Holds the request's sequence number and the error
     /// to report.
-    RejectRequest(u64, OperationError),
+    PeerRequestRejected(u64, OperationError),
 }
 
 /// Reads and handles frames until the connection ends. `decryptor` is `None` for a plaintext
 /// connection.
 pub(super) async fn run(link: &TcpLink, decryptor: Option<Opener>) {
     let mut reader = Reader::new(link, decryptor);
-    let reason = loop {
-        if let Err(reason) = reader.process_frame().await {
-            break reason;
+    let stop_reason = loop {
+        if let Err(stop_reason) = reader.process_frame().await {
+            break stop_reason;
         }
     };
-    match reason {
+    match stop_reason {
         StopReason::Disconnected => link.fail(
             ConnectionError::PeerGone,
             OperationError::RetryExceeded,
             None,
         ),
-        StopReason::Bye => link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None),
+        StopReason::PeerClosed => {
+            link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None);
+        }
         StopReason::LocalFailure => {}
         StopReason::RejectedByPeer(error) => {
             link.fail(ConnectionError::Operation(error), error, None);
         }
-        StopReason::RejectRequest(sequence, error) => {
+        StopReason::PeerRequestRejected(sequence, error) => {
             let final_frame = Frame::Reject {
                 sequence,
                 code: error.code(),
@@ -119,7 +121,7 @@ impl<'a> Reader<'a> {
     async fn process_frame(&mut self) -> Result<(), StopReason> {
         let header = self.read_header().await?;
         self.maybe_yield(FRAME_COST_BYTES).await;
-        let protocol_violation = StopReason::RejectRequest(
+        let protocol_violation = StopReason::PeerRequestRejected(
             self.last_executed_sequence + 1,
             OperationError::RemoteOperation,
         );
@@ -131,13 +133,13 @@ impl<'a> Reader<'a> {
                 bytes,
                 immediate,
             } => {
-                self.check_sequence(sequence)?;
+                self.check_sequence_number(sequence)?;
                 self.execute_write(sequence, (key, address, bytes), immediate)
                     .await?;
                 self.mark_executed(sequence);
             }
             Frame::Send { sequence, bytes } => {
-                self.check_sequence(sequence)?;
+                self.check_sequence_number(sequence)?;
                 self.receive_message(sequence, bytes as usize).await?;
                 self.mark_executed(sequence);
             }
@@ -147,19 +149,19 @@ impl<'a> Reader<'a> {
                 address,
                 bytes,
             } => {
-                self.check_sequence(sequence)?;
+                self.check_sequence_number(sequence)?;
                 let begin_result = self.link.queue_pair.grants.begin_read(key, address, bytes);
-                let begin_result =
-                    begin_result.map_err(|error| StopReason::RejectRequest(sequence, error))?;
+                let read_source = begin_result
+                    .map_err(|error| StopReason::PeerRequestRejected(sequence, error))?;
                 // The `ReadData` frame also acknowledges this request and all earlier ones, so no
                 // `Ack` is needed.
                 (self.last_executed_sequence, self.last_acknowledged_sequence) =
                     (sequence, sequence);
                 self.link.outbox.push(
                     Frame::ReadData { sequence, bytes },
-                    Payload::Frozen(begin_result),
+                    Payload::Frozen(read_source),
                 );
-                self.link.flush();
+                self.link.flush_outbox();
             }
             Frame::Ack { sequence } => {
                 self.link.outbox.wait_for_concurrent_write();
@@ -170,7 +172,10 @@ impl<'a> Reader<'a> {
                     .map_err(StopReason::RejectedByPeer)?;
             }
             Frame::ReadData { sequence, bytes } => self.receive_read_data(sequence, bytes).await?,
-            Frame::Reject { sequence, code } => {
+            Frame::Reject {
+                sequence,
+                code: error_code,
+            } => {
                 let previous_sequence = sequence
                     .checked_sub(1)
                     .ok_or(StopReason::RejectedByPeer(OperationError::RemoteOperation))?;
@@ -181,13 +186,13 @@ impl<'a> Reader<'a> {
                     .complete_through(previous_sequence)
                     .map_err(StopReason::RejectedByPeer)?;
                 return Err(StopReason::RejectedByPeer(OperationError::from_wire_code(
-                    code,
+                    error_code,
                 )));
             }
-            Frame::Bye => return Err(StopReason::Bye),
+            Frame::Bye => return Err(StopReason::PeerClosed),
         }
         if self.link.outbox.has_overflowed() {
-            return Err(StopReason::RejectRequest(
+            return Err(StopReason::PeerRequestRejected(
                 self.last_executed_sequence + 1,
                 OperationError::RemoteOperation,
             ));
@@ -195,9 +200,9 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn check_sequence(&self, sequence: u64) -> Result<(), StopReason> {
+    fn check_sequence_number(&self, sequence: u64) -> Result<(), StopReason> {
         if sequence != self.last_executed_sequence + 1 {
-            return Err(StopReason::RejectRequest(
+            return Err(StopReason::PeerRequestRejected(
                 self.last_executed_sequence + 1,
                 OperationError::RemoteOperation,
             ));
@@ -221,7 +226,7 @@ impl<'a> Reader<'a> {
                 },
                 Payload::None,
             );
-            self.link.flush();
+            self.link.flush_outbox();
         }
     }
 
@@ -231,7 +236,7 @@ impl<'a> Reader<'a> {
         (key, address, bytes): (u64, u64, u32),
         immediate: Option<u32>,
     ) -> Result<(), StopReason> {
-        let to_rejection = |error| StopReason::RejectRequest(sequence, error);
+        let to_rejection = |error| StopReason::PeerRequestRejected(sequence, error);
         if immediate.is_some() {
             self.wait_for_receive_queue_space()
                 .await
@@ -266,7 +271,7 @@ impl<'a> Reader<'a> {
         let mut filled_bytes = self.copy_from_read_buffer(incoming_write.bytes_mut());
         while filled_bytes < incoming_write.bytes_mut().len() {
             if !incoming_write.is_permitted() {
-                return Err(StopReason::RejectRequest(
+                return Err(StopReason::PeerRequestRejected(
                     sequence,
                     OperationError::RemoteAccess,
                 ));
@@ -282,7 +287,8 @@ impl<'a> Reader<'a> {
                     self.maybe_yield(read_bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait_readable(Some((sequence, incoming_write))).await?;
+                    self.acknowledge_and_wait_readable(Some((sequence, incoming_write)))
+                        .await?;
                 }
                 Err(_) => return Err(StopReason::Disconnected),
             }
@@ -296,14 +302,14 @@ impl<'a> Reader<'a> {
         message_len: usize,
     ) -> Result<(), StopReason> {
         if message_len > MESSAGE_BYTES_MAX {
-            return Err(StopReason::RejectRequest(
+            return Err(StopReason::PeerRequestRejected(
                 sequence,
                 OperationError::MessageTooLong,
             ));
         }
         self.wait_for_receive_queue_space()
             .await
-            .map_err(|error| StopReason::RejectRequest(sequence, error))?;
+            .map_err(|error| StopReason::PeerRequestRejected(sequence, error))?;
         let message = match self
             .read_buffer
             .get(self.buffered_start..self.buffered_end)
@@ -351,12 +357,14 @@ impl<'a> Reader<'a> {
             .map_err(StopReason::RejectedByPeer)?;
         let pending_read = {
             let mut send_state = send_queue.lock();
-            let matching_read = send_state.pending.pop_front_if(|oldest_operation| {
-                let Operation::Read { source, .. } = &oldest_operation.operation else {
-                    return false;
-                };
-                oldest_operation.sequence_number == sequence && source.bytes == bytes
-            });
+            let matching_read = send_state
+                .pending_operations
+                .pop_front_if(|oldest_operation| {
+                    let Operation::Read { source, .. } = &oldest_operation.operation else {
+                        return false;
+                    };
+                    oldest_operation.sequence_number == sequence && source.bytes == bytes
+                });
             if matching_read.is_none() && send_state.is_failed {
                 return Err(StopReason::LocalFailure);
             }
@@ -400,7 +408,7 @@ impl<'a> Reader<'a> {
                     self.maybe_yield(read_bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait_readable(None).await?;
+                    self.acknowledge_and_wait_readable(None).await?;
                 }
                 Err(_) => return Err(StopReason::Disconnected),
             }
@@ -409,18 +417,18 @@ impl<'a> Reader<'a> {
 
     async fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), StopReason> {
         let mut filled_bytes = self.copy_from_read_buffer(buffer);
-        while let Some(rest) = buffer
+        while let Some(unfilled_part) = buffer
             .get_mut(filled_bytes..)
             .filter(|rest| !rest.is_empty())
         {
-            match try_read(self.link, &mut self.decryptor, rest) {
+            match try_read(self.link, &mut self.decryptor, unfilled_part) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(read_bytes) => {
                     filled_bytes += read_bytes;
                     self.maybe_yield(read_bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.wait_readable(None).await?;
+                    self.acknowledge_and_wait_readable(None).await?;
                 }
                 Err(_) => return Err(StopReason::Disconnected),
             }
@@ -448,28 +456,28 @@ impl<'a> Reader<'a> {
     ///
     /// If a WRITE is being received, `incoming_write` holds its sequence number and state. The wait
     /// then also ends if the WRITE's grant is revoked.
-    async fn wait_readable(
+    async fn acknowledge_and_wait_readable(
         &mut self,
         incoming_write: Option<(u64, &IncomingWrite)>,
     ) -> Result<(), StopReason> {
         self.acknowledge_executed_requests();
-        let revocation = self.link.queue_pair.grants.revoked_during_write.notified();
-        tokio::pin!(revocation);
-        revocation.as_mut().enable();
+        let revocation_notified = self.link.queue_pair.grants.revoked_during_write.notified();
+        tokio::pin!(revocation_notified);
+        revocation_notified.as_mut().enable();
         if self.link.queue_pair.error().is_some() {
             return Err(StopReason::LocalFailure);
         }
         if let Some((sequence, incoming_write)) = incoming_write
             && !incoming_write.is_permitted()
         {
-            return Err(StopReason::RejectRequest(
+            return Err(StopReason::PeerRequestRejected(
                 sequence,
                 OperationError::RemoteAccess,
             ));
         }
         tokio::select! {
             readable = self.link.stream.readable() => readable.map_err(|_| StopReason::Disconnected),
-            () = revocation => Ok(()),
+            () = revocation_notified => Ok(()),
         }
     }
 

@@ -25,7 +25,7 @@ pub(crate) async fn connect(
     let encryption_offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
     let request = Setup {
         encryption: encryption_offer,
-        ..local_end.setup_message(SetupKind::Request, Provider::Tcp, private_data)
+        ..local_end.build_setup_message(SetupKind::Request, Provider::Tcp, private_data)
     };
     let request_bytes = request
         .encode(&session.key, Role::Initiator)
@@ -78,7 +78,7 @@ pub(crate) async fn authenticate_and_read_request(
         Err(error) => {
             write_setup_response(
                 &mut stream,
-                &local_end.encryption_required_message(Provider::Tcp),
+                &local_end.build_encryption_required_message(Provider::Tcp),
                 &session.key,
             )
             .await?;
@@ -96,7 +96,8 @@ impl PendingConnection {
         private_data: Vec<u8>,
     ) -> Result<Arc<TcpLink>, ConnectError> {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
-        let response = local_end.accept_message(Provider::Tcp, self.is_encrypted, private_data);
+        let response =
+            local_end.build_accept_message(Provider::Tcp, self.is_encrypted, private_data);
         write_setup_response(&mut self.stream, &response, &session.key).await?;
         let ciphers = if self.is_encrypted {
             Some(session.into_stream_ciphers(&mut self.stream).await?)
@@ -135,7 +136,7 @@ fn start_link(
         payload_cipher: None,
     };
     TcpLink::start(
-        local_end.new_queue_pair(peer_private_data, encryption_state),
+        local_end.new_connected_queue_pair(peer_private_data, encryption_state),
         stream,
         ciphers,
     )

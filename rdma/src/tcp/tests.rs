@@ -35,20 +35,20 @@ impl MaliciousPeer {
             .unwrap();
         let (honest_stream, _) = listener.accept().await.unwrap();
         let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
-        let link = TcpLink::start(queue_pair, honest_stream, None);
+        let honest_link = TcpLink::start(queue_pair, honest_stream, None);
         let config = DomainConfig::new(
             Provider::Tcp,
             "malicious-peer",
             ClusterKey::generate(),
             4096,
         );
-        let connection = Connection::new(OpenLink::new(
-            Link::Tcp(link.clone()),
+        let honest_connection = Connection::new(OpenLink::new(
+            Link::Tcp(honest_link.clone()),
             Domain::open(config).unwrap(),
         ));
         Self {
-            honest_link: link,
-            honest_connection: connection,
+            honest_link,
+            honest_connection,
             stream,
         }
     }
@@ -86,8 +86,8 @@ impl MaliciousPeer {
 
 fn frames_or_garbage() -> impl Strategy<Value = Vec<u8>> {
     let frame = (1u8..8, any::<u8>(), 0u32..70_000, 0u64..4, any::<u64>()).prop_map(
-        |(kind, flags, bytes, sequence, key)| {
-            let frame = match kind {
+        |(kind_code, flags, bytes, sequence, key)| {
+            let frame = match kind_code {
                 1 => Frame::Write {
                     sequence,
                     key,
@@ -287,11 +287,11 @@ async fn grant_expiry_aborts_slow_write() {
 async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
-    let source = pool.try_lease(1 << 20).unwrap().freeze();
+    let granted_memory = pool.try_lease(1 << 20).unwrap().freeze();
     let grants = &peer.honest_link.queue_pair.grants;
     let grant = crate::engine::grants::grant_read(
         grants,
-        &source,
+        &granted_memory,
         0..1 << 20,
         Duration::from_secs(60),
         crate::engine::grants::random_key,
@@ -324,7 +324,7 @@ async fn peer_that_never_reads_is_disconnected() {
     timeout(TIMEOUT, peer.honest_connection.closed())
         .await
         .unwrap();
-    drop((grant, source));
+    drop((grant, granted_memory));
     timeout(TIMEOUT, peer.honest_link.shutdown.wait())
         .await
         .unwrap();

@@ -163,7 +163,7 @@ impl Outbox {
     /// because the reader task also detects a broken stream.
     pub(super) fn flush(&self, stream: &TcpStream) {
         let mut state = self.state.lock();
-        if !state.is_blocked && state.write(stream) == WriteProgress::Blocked {
+        if !state.is_blocked && state.write_queued_frames(stream) == WriteProgress::Blocked {
             state.is_blocked = true;
             self.writer_wakeup.notify_one();
         }
@@ -175,7 +175,7 @@ impl Outbox {
     /// the queue is empty. Other tasks may then write directly again.
     fn resume_writing(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
-        state.is_blocked = state.write(stream) == WriteProgress::Blocked;
+        state.is_blocked = state.write_queued_frames(stream) == WriteProgress::Blocked;
         !state.is_blocked
     }
 }
@@ -187,7 +187,7 @@ enum WriteProgress {
 }
 
 impl OutboxState {
-    fn write(&mut self, stream: &TcpStream) -> WriteProgress {
+    fn write_queued_frames(&mut self, stream: &TcpStream) -> WriteProgress {
         if self.encrypted_output.is_some() {
             return self.write_encrypted(stream);
         }
@@ -221,16 +221,16 @@ impl OutboxState {
         WriteProgress::Done
     }
 
-    /// Like `write`, for an encrypted stream.
+    /// Like `write_queued_frames`, for an encrypted stream.
     fn write_encrypted(&mut self, stream: &TcpStream) -> WriteProgress {
         while let Some(EncryptedOutput {
             encryptor,
-            encrypted_records: records,
+            encrypted_records,
             sent_bytes,
         }) = &mut self.encrypted_output
         {
-            if *sent_bytes < records.len() {
-                match stream.try_write(&records[*sent_bytes..]) {
+            if *sent_bytes < encrypted_records.len() {
+                match stream.try_write(&encrypted_records[*sent_bytes..]) {
                     Ok(written_bytes) => *sent_bytes += written_bytes,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         return WriteProgress::Blocked;
@@ -242,7 +242,7 @@ impl OutboxState {
             if self.frames.is_empty() {
                 break;
             }
-            records.clear();
+            encrypted_records.clear();
             *sent_bytes = 0;
             let parts = self
                 .frames
@@ -253,7 +253,8 @@ impl OutboxState {
                 *bytes_to_skip -= skipped_bytes;
                 part.get(skipped_bytes..)
             });
-            let consumed_bytes = encryptor.seal(unsent_parts, ENCRYPT_BYTES_PER_WRITE, records);
+            let consumed_bytes =
+                encryptor.seal(unsent_parts, ENCRYPT_BYTES_PER_WRITE, encrypted_records);
             self.consume_written_bytes(consumed_bytes);
         }
         WriteProgress::Done
@@ -305,7 +306,7 @@ pub(super) async fn run_writer(link: &TcpLink) {
 }
 
 async fn send_remaining_frames(link: &TcpLink) {
-    while link.outbox.state.lock().write(&link.stream) == WriteProgress::Blocked {
+    while link.outbox.state.lock().write_queued_frames(&link.stream) == WriteProgress::Blocked {
         if link.stream.writable().await.is_err() {
             return;
         }

@@ -92,7 +92,7 @@ pub(super) enum CmEvent {
     RouteResolved,
     /// A connection request, with the `Greeting` from its private data. Its CM id uses the
     /// listener's event channel until `CmEndpoint::from_request` migrates the id.
-    Request(CmId, Option<Greeting>),
+    ConnectRequest(CmId, Option<Greeting>),
     /// The connection is established. On the connecting side, the event carries the peer's
     /// `Greeting`, decoded from the private data of its reply.
     Established(Option<Greeting>),
@@ -303,7 +303,7 @@ impl CmEndpoint {
     pub(super) async fn next_event(&self) -> io::Result<CmEvent> {
         loop {
             let mut ready = self.channel.readable().await?;
-            match ready.try_io(|channel| take_event(channel.get_ref())) {
+            match ready.try_io(|channel| read_and_ack_event(channel.get_ref())) {
                 Ok(event) => return event,
                 Err(_would_block) => {}
             }
@@ -345,7 +345,7 @@ pub(super) fn ack_timeout_exponent() -> u8 {
         .min(ACK_TIMEOUT_EXPONENT_MAX)
 }
 
-fn take_event(channel: &EventChannel) -> io::Result<CmEvent> {
+fn read_and_ack_event(channel: &EventChannel) -> io::Result<CmEvent> {
     let mut event: *mut rdma_cm_event = null_mut();
     // SAFETY: the channel is live. The event is valid until it is acknowledged, and it is
     // acknowledged exactly once, after it has been copied.
@@ -376,7 +376,7 @@ unsafe fn copy_event(event: &rdma_cm_event) -> CmEvent {
         event_type::RDMA_CM_EVENT_ADDR_RESOLVED => CmEvent::AddressResolved,
         event_type::RDMA_CM_EVENT_ROUTE_RESOLVED => CmEvent::RouteResolved,
         event_type::RDMA_CM_EVENT_CONNECT_REQUEST => match NonNull::new(event.id) {
-            Some(id) => CmEvent::Request(CmId(id), decode_greeting()),
+            Some(id) => CmEvent::ConnectRequest(CmId(id), decode_greeting()),
             None => CmEvent::Other,
         },
         event_type::RDMA_CM_EVENT_ESTABLISHED => CmEvent::Established(decode_greeting()),

@@ -112,12 +112,12 @@ impl CompletionPoller {
         device: &OpenDevice,
         numa_node: Option<usize>,
         completion_vector: u32,
-        max_cq_entries: u32,
+        device_cq_entries_max: u32,
         completion_handlers: Arc<CompletionHandlerTable>,
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
-        let entries_per_queue = CQ_ENTRIES_MAX.min(max_cq_entries);
+        let entries_per_queue = CQ_ENTRIES_MAX.min(device_cq_entries_max);
         let (queues, polling_task) = (Mutex::default(), Mutex::default());
         let context = **device;
         Ok(Arc::new(Self {
@@ -144,7 +144,7 @@ impl CompletionPoller {
     }
 
     /// Reserves entries in an existing queue, or in a new one.
-    pub(super) fn reserve(self: &Arc<Self>, entry_count: u32) -> io::Result<CqReservation> {
+    pub(super) fn reserve_entries(self: &Arc<Self>, entry_count: u32) -> io::Result<CqReservation> {
         self.ensure_polling_task()?;
         let mut queues = self.queues.lock();
         for queue in queues.iter() {
@@ -196,7 +196,7 @@ impl CompletionPoller {
         Ok(())
     }
 
-    async fn poll_queue(&self, queue_index: usize) {
+    async fn handle_queue_event(&self, queue_index: usize) {
         let Some(queue) = self.queues.lock().get(queue_index).cloned() else {
             return;
         };
@@ -261,7 +261,7 @@ async fn run_poller(poller: Weak<CompletionPoller>, channel: AsyncFd<ReadableCha
             return;
         };
         match channel.get_ref().0.take_event() {
-            Some(queue_index) => poller.poll_queue(queue_index).await,
+            Some(queue_index) => poller.handle_queue_event(queue_index).await,
             None => ready.clear_ready(),
         }
     }

@@ -56,7 +56,7 @@ impl Context {
             .into_owned()
     }
 
-    pub(super) fn attributes(self) -> io::Result<ibv_device_attr> {
+    pub(super) fn query_attributes(self) -> io::Result<ibv_device_attr> {
         // SAFETY: a plain structure of numbers, for the library to fill in.
         let mut attributes = unsafe { zeroed::<ibv_device_attr>() };
         // SAFETY: an open context and a structure of the right type.
@@ -85,17 +85,17 @@ impl OpenDevice {
         let mut device_count = 0;
         // SAFETY: the call only needs a valid output pointer.
         let raw_device_list = unsafe { rdma_get_devices(&raw mut device_count) };
-        let raw_device_list = Arc::new(DeviceList(
+        let device_list = Arc::new(DeviceList(
             NonNull::new(raw_device_list).ok_or_else(io::Error::last_os_error)?,
         ));
         // SAFETY: the list has `device_count` entries.
         let contexts =
-            (0..device_count as usize).map(|i| unsafe { *raw_device_list.0.as_ptr().add(i) });
+            (0..device_count as usize).map(|i| unsafe { *device_list.0.as_ptr().add(i) });
         Ok(contexts
             .filter_map(NonNull::new)
             .map(|context| Self {
                 context: Context(context),
-                _device_list: raw_device_list.clone(),
+                _device_list: device_list.clone(),
             })
             .collect())
     }

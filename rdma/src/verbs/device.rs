@@ -24,10 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of receive slots per connection. In memory, they come before its send slots.
-pub(super) const RECEIVE_SLOTS: usize = 72;
-pub(super) const SEND_SLOTS: usize = 24;
+pub(super) const RECEIVE_SLOT_COUNT: usize = 72;
+pub(super) const SEND_SLOT_COUNT: usize = 24;
 const MESSAGE_BYTES_PER_CONNECTION: usize =
-    ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
+    ((RECEIVE_SLOT_COUNT + SEND_SLOT_COUNT) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
 /// Number of connections whose message slots share one memory registration.
 const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Maximum number of outstanding READs per connection and direction.
@@ -179,7 +179,7 @@ impl Device {
         pool: Pool,
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
-        let attributes = open_device.attributes()?;
+        let attributes = open_device.query_attributes()?;
         let is_software = !Path::new(SYSFS_DEVICES_DIR)
             .join(open_device.name())
             .join("device")
@@ -209,12 +209,12 @@ impl Device {
         #[cfg(test)]
         let is_hardware =
             is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
-        let window_region = if reports_window_support {
+        let region_for_windows = if reports_window_support {
             try_register_for_windows(&protection_domain, register)
         } else {
             None
         };
-        let (grant_method, pool_region) = match window_region {
+        let (grant_method, pool_region) = match region_for_windows {
             None => (GrantMethod::Region, register(Access::Local)?),
             Some(region) if is_hardware => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
@@ -278,7 +278,7 @@ impl Device {
                 poller
             }
         };
-        poller.reserve(entry_count)
+        poller.reserve_entries(entry_count)
     }
 
     /// Returns a pool handle that prefers this device's NUMA node.
@@ -325,14 +325,14 @@ impl MessageChunk {
             "tenfour-messages",
             CONNECTIONS_PER_CHUNK * MESSAGE_BYTES_PER_CONNECTION,
         )?;
-        let base = mapping.base_address().as_ptr();
+        let base_address = mapping.base_address().as_ptr();
         // SAFETY: the mapping outlives the region, because `region` is declared before `mapping`.
         let region = unsafe {
             MemoryRegion::register(
                 protection_domain,
-                base,
+                base_address,
                 mapping.bytes(),
-                base as u64,
+                base_address as u64,
                 Access::Local,
             )?
         };
@@ -357,7 +357,7 @@ impl MessageSlots {
 
     /// Returns a slot's address. The receive slots come first, then the send slots.
     pub(super) fn address(&self, slot_index: usize) -> u64 {
-        debug_assert!(slot_index < RECEIVE_SLOTS + SEND_SLOTS);
+        debug_assert!(slot_index < RECEIVE_SLOT_COUNT + SEND_SLOT_COUNT);
         self.chunk.memory.base_address().as_ptr() as u64
             + (self.index_in_chunk * MESSAGE_BYTES_PER_CONNECTION + slot_index * SLOT_BYTES) as u64
     }
@@ -367,11 +367,14 @@ impl MessageSlots {
     /// # Safety
     /// The device must not access the slot while the slice is in use: the slot's receive must have
     /// completed, and must not have been posted again.
-    pub(super) unsafe fn received_data(&self, slot_index: usize, bytes: usize) -> &[u8] {
+    pub(super) unsafe fn received_data(&self, slot_index: usize, received_bytes: usize) -> &[u8] {
         // SAFETY: the range is inside the chunk's mapping, and is initialised because a new memfd
         // is zeroed. The caller guarantees that the device does not access the range.
         unsafe {
-            std::slice::from_raw_parts(self.address(slot_index) as *const u8, bytes.min(SLOT_BYTES))
+            std::slice::from_raw_parts(
+                self.address(slot_index) as *const u8,
+                received_bytes.min(SLOT_BYTES),
+            )
         }
     }
 
@@ -381,15 +384,15 @@ impl MessageSlots {
     /// # Safety
     /// The caller must own the slot, and no outstanding work request may use it.
     pub(super) unsafe fn fill(&self, slot_index: usize, parts: [&[u8]; 2]) -> usize {
-        let mut cursor = self.address(slot_index) as *mut u8;
+        let mut write_ptr = self.address(slot_index) as *mut u8;
         let mut filled_bytes = 0;
         for part in parts {
             let copy_len = part.len().min(SLOT_BYTES - filled_bytes);
             // SAFETY: the destination is inside the slot, which the caller owns, and the source
             // does not overlap it.
             unsafe {
-                std::ptr::copy_nonoverlapping(part.as_ptr(), cursor, copy_len);
-                cursor = cursor.add(copy_len);
+                std::ptr::copy_nonoverlapping(part.as_ptr(), write_ptr, copy_len);
+                write_ptr = write_ptr.add(copy_len);
             }
             filled_bytes += copy_len;
         }

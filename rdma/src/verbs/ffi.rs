@@ -38,18 +38,18 @@ pub(super) fn set_non_blocking(fd: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Returns the names of this machine's RDMA devices.
 pub(super) fn device_names() -> io::Result<Vec<String>> {
-    let mut count = 0;
+    let mut device_count = 0;
     // SAFETY: the list is read only up to its count, and freed once, after the names are copied.
     unsafe {
-        let list = non_null_or_last_os_error(ibv_get_device_list(&raw mut count))?;
-        let names = (0..count as usize)
+        let device_list = non_null_or_last_os_error(ibv_get_device_list(&raw mut device_count))?;
+        let names = (0..device_count as usize)
             .map(|i| {
-                CStr::from_ptr(ibv_get_device_name(*list.as_ptr().add(i)))
+                CStr::from_ptr(ibv_get_device_name(*device_list.as_ptr().add(i)))
                     .to_string_lossy()
                     .into_owned()
             })
             .collect();
-        ibv_free_device_list(list.as_ptr());
+        ibv_free_device_list(device_list.as_ptr());
         Ok(names)
     }
 }
@@ -133,12 +133,12 @@ const RELAXED_ORDERING: i32 = 1 << 20;
 
 impl Access {
     pub(super) fn flags(self) -> i32 {
-        let local = ibv_access_flags::IBV_ACCESS_LOCAL_WRITE;
+        let local_write_flag = ibv_access_flags::IBV_ACCESS_LOCAL_WRITE;
         let flags = match self {
-            Self::LocalAndWindows => local | ibv_access_flags::IBV_ACCESS_MW_BIND,
-            Self::Local => local,
-            Self::RemoteWrite => local | ibv_access_flags::IBV_ACCESS_REMOTE_WRITE,
-            Self::RemoteRead => local | ibv_access_flags::IBV_ACCESS_REMOTE_READ,
+            Self::LocalAndWindows => local_write_flag | ibv_access_flags::IBV_ACCESS_MW_BIND,
+            Self::Local => local_write_flag,
+            Self::RemoteWrite => local_write_flag | ibv_access_flags::IBV_ACCESS_REMOTE_WRITE,
+            Self::RemoteRead => local_write_flag | ibv_access_flags::IBV_ACCESS_REMOTE_READ,
             Self::LocalReadAndWindows => ibv_access_flags::IBV_ACCESS_MW_BIND,
             Self::RemoteReadOfReadOnlyMemory => ibv_access_flags::IBV_ACCESS_REMOTE_READ,
             Self::LocalRead => ibv_access_flags(0),
@@ -159,7 +159,7 @@ unsafe impl Send for MemoryRegion {}
 unsafe impl Sync for MemoryRegion {}
 
 impl MemoryRegion {
-    /// Registers `bytes` bytes at `memory`. Work requests, both local and remote, address the first
+    /// Registers `bytes` bytes at `start_ptr`. Work requests, both local and remote, address the first
     /// byte as `iova` (the I/O virtual address).
     ///
     /// # Safety
@@ -167,13 +167,13 @@ impl MemoryRegion {
     /// device to access it.
     pub(super) unsafe fn register(
         domain: &Arc<ProtectionDomain>,
-        memory: *mut u8,
+        start_ptr: *mut u8,
         bytes: usize,
         iova: u64,
         access: Access,
     ) -> io::Result<Self> {
         // SAFETY: guaranteed by the caller.
-        unsafe { Self::register_with_flags(domain, memory, bytes, iova, access.flags()) }
+        unsafe { Self::register_with_flags(domain, start_ptr, bytes, iova, access.flags()) }
     }
 
     /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
@@ -186,7 +186,7 @@ impl MemoryRegion {
     /// As for [`MemoryRegion::register`].
     pub(super) unsafe fn register_with_relaxed_ordering(
         domain: &Arc<ProtectionDomain>,
-        memory: *mut u8,
+        start_ptr: *mut u8,
         bytes: usize,
         iova: u64,
         access: Access,
@@ -194,8 +194,8 @@ impl MemoryRegion {
         let relaxed_flags = access.flags() | RELAXED_ORDERING;
         // SAFETY: guaranteed by the caller.
         unsafe {
-            Self::register_with_flags(domain, memory, bytes, iova, relaxed_flags)
-                .or_else(|_| Self::register(domain, memory, bytes, iova, access))
+            Self::register_with_flags(domain, start_ptr, bytes, iova, relaxed_flags)
+                .or_else(|_| Self::register(domain, start_ptr, bytes, iova, access))
         }
     }
 
@@ -203,7 +203,7 @@ impl MemoryRegion {
     /// As for [`MemoryRegion::register`].
     unsafe fn register_with_flags(
         domain: &Arc<ProtectionDomain>,
-        memory: *mut u8,
+        start_ptr: *mut u8,
         bytes: usize,
         iova: u64,
         flags: i32,
@@ -211,7 +211,13 @@ impl MemoryRegion {
         count_firmware_command();
         // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
         let region = unsafe {
-            ibv_reg_mr_iova(domain.as_ptr(), memory.cast::<c_void>(), bytes, iova, flags)
+            ibv_reg_mr_iova(
+                domain.as_ptr(),
+                start_ptr.cast::<c_void>(),
+                bytes,
+                iova,
+                flags,
+            )
         };
         // SAFETY: a region of this domain, or null.
         unsafe { Self::from_raw(region, domain) }
@@ -317,9 +323,9 @@ impl MemoryWindow {
 
     /// Stores the remote key of the last bind. libibverbs does not update this field itself, but
     /// uses it to identify the window in the next bind.
-    pub(super) fn set_remote_key(&self, key: u32) {
+    pub(super) fn set_remote_key(&self, remote_key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
-        unsafe { (*self.window.as_ptr()).rkey = key }
+        unsafe { (*self.window.as_ptr()).rkey = remote_key }
     }
 }
 
@@ -442,14 +448,14 @@ impl CompletionQueue {
     /// Polls completions into `completions`, and returns how many it stored.
     pub(super) fn poll(&self, completions: &mut [ibv_wc]) -> usize {
         // SAFETY: a live queue, and `completions` has space for the requested count.
-        let count = unsafe {
+        let completion_count = unsafe {
             ibv_poll_cq(
                 self.queue.as_ptr(),
                 completions.len() as i32,
                 completions.as_mut_ptr(),
             )
         };
-        usize::try_from(count).unwrap_or(0)
+        usize::try_from(completion_count).unwrap_or(0)
     }
 }
 

@@ -81,7 +81,7 @@ pub(crate) struct VerbsLink {
 impl VerbsLink {
     /// Wraps a newly created queue pair, to which nothing has been posted yet.
     pub(super) fn new(
-        connection_state: QueuePair,
+        engine_qp: QueuePair,
         device: &Arc<Device>,
         cm_endpoint: CmEndpoint,
         cq_reservation: CqReservation,
@@ -91,7 +91,7 @@ impl VerbsLink {
     ) -> Arc<Self> {
         let connection_number = device.completion_handlers.allocate_connection_number();
         let link = Arc::new_cyclic(|weak_self| Self {
-            pair: connection_state,
+            pair: engine_qp,
             shutdown: ShutdownSignal::default(),
             number: connection_number,
             state: Mutex::new(State::new(initial_credits)),
@@ -130,29 +130,29 @@ impl VerbsLink {
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
     ) -> Result<u64, OperationError> {
-        let mut last_sequence = 0;
+        let mut last_sequence_number = 0;
         {
             let mut state = self.state.lock();
             let mut send_queue = self.pair.send_queue.lock();
-            for (operation, completer) in chain {
-                let signalled = !matches!(completer, Completer::Unsignaled);
+            for (operation, completion_sender) in chain {
+                let is_signalled = !matches!(completion_sender, Completer::Unsignaled);
                 let work_requests = self.build_work_requests(&operation);
-                last_sequence = send_queue.push(operation, completer)?;
+                last_sequence_number = send_queue.push(operation, completion_sender)?;
                 let request_count = work_requests.len();
                 let queued_requests =
                     work_requests
                         .into_iter()
                         .enumerate()
                         .map(|(i, data)| QueuedRequest {
-                            operation_sequence: last_sequence,
-                            signalled: signalled && i + 1 == request_count,
+                            operation_sequence: last_sequence_number,
+                            signalled: is_signalled && i + 1 == request_count,
                             data,
                         });
                 state.data_queue.extend(queued_requests);
             }
         }
         self.post_queued();
-        Ok(last_sequence)
+        Ok(last_sequence_number)
     }
 
     /// Builds the work requests of an operation. The requests refer to memory that the operation
@@ -205,7 +205,7 @@ impl VerbsLink {
                 }]
             }
             Operation::Send { message } if message.is_empty() => {
-                vec![DataRequest::Fragment {
+                vec![DataRequest::SendFragment {
                     bytes: Bytes::new(),
                     is_last: true,
                 }]
@@ -214,7 +214,7 @@ impl VerbsLink {
                 .step_by(FRAGMENT_BYTES)
                 .map(|start| {
                     let end = message.len().min(start + FRAGMENT_BYTES);
-                    DataRequest::Fragment {
+                    DataRequest::SendFragment {
                         bytes: message.slice(start..end),
                         is_last: end == message.len(),
                     }
@@ -235,11 +235,11 @@ impl VerbsLink {
             .map_err(|_| OperationError::LocalProtection)
     }
 
-    pub(super) fn post_window_bind(&self, binding: Arc<WindowBinding>) {
+    pub(super) fn queue_window_bind(&self, binding: Arc<WindowBinding>) {
         self.state
             .lock()
             .control_queue
-            .push_back(ControlRequest::Bind(binding));
+            .push_back(ControlRequest::BindWindow(binding));
         self.post_queued();
     }
 
@@ -247,7 +247,7 @@ impl VerbsLink {
     /// was still queued.
     pub(super) fn cancel_window_bind(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
-        let is_this_binding = |request: &ControlRequest| matches!(request, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
+        let is_this_binding = |request: &ControlRequest| matches!(request, ControlRequest::BindWindow(other) if Arc::ptr_eq(other, binding));
         let position = state.control_queue.iter().position(is_this_binding);
         position.is_some_and(|index| state.control_queue.remove(index).is_some())
     }
@@ -284,18 +284,18 @@ impl VerbsLink {
         state.data_queue.clear();
         let State {
             control_queue,
-            windows_to_deallocate: unclosed_windows,
+            windows_to_deallocate,
             ..
         } = &mut *state;
         for request in control_queue.drain(..) {
             match request {
-                ControlRequest::Bind(binding) => binding.mark_completed(),
-                ControlRequest::Unbind(window) => unclosed_windows.push(window),
+                ControlRequest::BindWindow(binding) => binding.mark_completed(),
+                ControlRequest::InvalidateWindow(window) => windows_to_deallocate.push(window),
                 ControlRequest::ReturnCredits | ControlRequest::Probe | ControlRequest::Bye(_) => {}
             }
         }
         state.failed_operations = failed_operations;
-        state.phase = state.phase.max_of(Phase::Closing);
+        state.phase = state.phase.later_of(Phase::Closing);
         if let Some(bye) = bye {
             state.control_queue.push_back(ControlRequest::Bye(bye));
             state.bye_state = ByeState::Pending;
@@ -328,7 +328,7 @@ impl VerbsLink {
                 } else {
                     posted_request.completes_through_sequence
                 });
-                closed_windows.extend(state.retire(posted_request, !has_failed));
+                closed_windows.extend(state.release_request_resources(posted_request, !has_failed));
             }
         }
         closed_windows

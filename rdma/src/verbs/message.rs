@@ -34,7 +34,7 @@ const RECIPIENT_OPERATION_FLAG: u32 = 0x100;
 pub(super) struct Header {
     pub(super) kind: Kind,
     /// Number of receives that the sender has reposted since it last returned credits.
-    pub(super) credits: u16,
+    pub(super) returned_credits: u16,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,23 +54,25 @@ pub(super) enum Bye {
     Closed,
     /// An operation of the `Bye`'s sender failed in a way that the device cannot detect. For
     /// example, it timed out while waiting for a credit.
-    SenderError(OperationError),
+    SenderOperationFailed(OperationError),
     /// The `Bye`'s sender rejected an operation that the recipient posted.
-    ReceiverError(OperationError),
+    RecipientOperationRejected(OperationError),
 }
 
 impl Header {
     pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
         let (kind_byte, flags, error_code) = match self.kind {
-            Kind::Fragment { is_last: last } => (1, u8::from(last), 0),
+            Kind::Fragment { is_last } => (1, u8::from(is_last), 0),
             Kind::Credits => (2, 0, 0),
             Kind::Bye(Bye::Closed) => (3, 0, 0),
-            Kind::Bye(Bye::SenderError(error)) => (3, 0, error.code()),
-            Kind::Bye(Bye::ReceiverError(error)) => (3, 0, RECIPIENT_OPERATION_FLAG | error.code()),
+            Kind::Bye(Bye::SenderOperationFailed(error)) => (3, 0, error.code()),
+            Kind::Bye(Bye::RecipientOperationRejected(error)) => {
+                (3, 0, RECIPIENT_OPERATION_FLAG | error.code())
+            }
         };
         let mut bytes = [0; HEADER_BYTES];
         bytes[..2].copy_from_slice(&[kind_byte, flags]);
-        bytes[2..4].copy_from_slice(&self.credits.to_le_bytes());
+        bytes[2..4].copy_from_slice(&self.returned_credits.to_le_bytes());
         bytes[4..].copy_from_slice(&error_code.to_le_bytes());
         bytes
     }
@@ -80,25 +82,25 @@ impl Header {
         let (header_bytes, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let [kind_byte, flags, credits_low, credits_high, ..] = *header_bytes;
         let error_code = u32::from_le_bytes(*header_bytes.last_chunk()?);
-        let kind_byte = match (kind_byte, error_code) {
+        let kind = match (kind_byte, error_code) {
             (1, _) => Kind::Fragment {
                 is_last: flags == 1,
             },
             (2, _) => Kind::Credits,
             (3, 0) => Kind::Bye(Bye::Closed),
-            (3, error_code) if error_code & RECIPIENT_OPERATION_FLAG == 0 => {
-                Kind::Bye(Bye::SenderError(OperationError::from_wire_code(error_code)))
-            }
-            (3, error_code) => Kind::Bye(Bye::ReceiverError(OperationError::from_wire_code(
-                error_code & !RECIPIENT_OPERATION_FLAG,
-            ))),
+            (3, error_code) if error_code & RECIPIENT_OPERATION_FLAG == 0 => Kind::Bye(
+                Bye::SenderOperationFailed(OperationError::from_wire_code(error_code)),
+            ),
+            (3, error_code) => Kind::Bye(Bye::RecipientOperationRejected(
+                OperationError::from_wire_code(error_code & !RECIPIENT_OPERATION_FLAG),
+            )),
             _ => return None,
         };
         let header = Self {
-            kind: kind_byte,
-            credits: u16::from_le_bytes([credits_low, credits_high]),
+            kind,
+            returned_credits: u16::from_le_bytes([credits_low, credits_high]),
         };
-        let is_payload_valid = matches!(kind_byte, Kind::Fragment { .. }) || payload.is_empty();
+        let is_payload_valid = matches!(kind, Kind::Fragment { .. }) || payload.is_empty();
         (header.encode() == *header_bytes && is_payload_valid).then_some((header, payload))
     }
 }
@@ -124,8 +126,8 @@ impl Greeting {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let greeting_bytes = bytes.first_chunk::<GREETING_BYTES>()?;
         let initial_credits = u16::from_le_bytes(*greeting_bytes.get(6..)?.first_chunk()?);
-        let decoded = Self { initial_credits };
-        (decoded.encode() == *greeting_bytes && initial_credits > 0).then_some(decoded)
+        let greeting = Self { initial_credits };
+        (greeting.encode() == *greeting_bytes && initial_credits > 0).then_some(greeting)
     }
 }
 
@@ -148,15 +150,15 @@ mod tests {
             any::<bool>().prop_map(|last| Kind::Fragment { is_last: last }),
             Just(Kind::Credits),
             Just(Kind::Bye(Bye::Closed)),
-            any_error().prop_map(|error| Kind::Bye(Bye::SenderError(error))),
-            any_error().prop_map(|error| Kind::Bye(Bye::ReceiverError(error))),
+            any_error().prop_map(|error| Kind::Bye(Bye::SenderOperationFailed(error))),
+            any_error().prop_map(|error| Kind::Bye(Bye::RecipientOperationRejected(error))),
         ]
     }
 
     proptest! {
         #[test]
         fn header_round_trips(kind in any_kind(), credits in any::<u16>()) {
-            let header = Header { kind, credits };
+            let header = Header { kind, returned_credits: credits };
             let bytes = header.encode();
             prop_assert_eq!(Header::decode(&bytes), Some((header, &[][..])));
         }

@@ -39,6 +39,6 @@ mod threads;
 pub(crate) use device::{DeviceSet, available};
 pub(crate) use link::VerbsLink;
 pub(crate) use setup::{
-    ConnectRequest, PendingConnection, VerbsListener, accept, connect, handshake,
-    write_setup_response,
+    ConnectRequest, PendingConnection, VerbsListener, accept_and_authenticate,
+    accept_setup_request, connect, write_setup_response,
 };

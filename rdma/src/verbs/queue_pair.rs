@@ -7,7 +7,7 @@
 use super::binding::WindowBinding;
 use super::cm::CmId;
 use super::completion::CqReservation;
-use super::device::{Device, RECEIVE_SLOTS};
+use super::device::{Device, RECEIVE_SLOT_COUNT};
 use super::return_code::check_return_code;
 use parking_lot::RwLock;
 use rdma_sys::{
@@ -27,7 +27,7 @@ pub(super) const DATA_REQUESTS_MAX: usize = 160;
 pub(super) const CONTROL_REQUESTS_MAX: usize = 64;
 /// Maximum number of outstanding completions per connection.
 pub(super) const COMPLETIONS_MAX: u32 =
-    (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX + RECEIVE_SLOTS) as u32;
+    (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX + RECEIVE_SLOT_COUNT) as u32;
 /// SENDs up to this length, including the header, are sent inline. Their bytes are copied into the
 /// work request, so they need no registered buffer.
 pub(super) const INLINE_SEND_BYTES_MAX: usize = 64;
@@ -112,7 +112,7 @@ impl DeviceQueuePair {
         attributes.send_cq = cq_reservation.queue.queue.as_ptr();
         attributes.recv_cq = attributes.send_cq;
         attributes.cap.max_send_wr = (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX) as u32;
-        attributes.cap.max_recv_wr = RECEIVE_SLOTS as u32;
+        attributes.cap.max_recv_wr = RECEIVE_SLOT_COUNT as u32;
         attributes.cap.max_send_sge = 1;
         attributes.cap.max_recv_sge = 1;
         attributes.cap.max_inline_data = INLINE_SEND_BYTES_MAX as u32;
@@ -133,7 +133,7 @@ impl DeviceQueuePair {
     }
 
     /// Posts requests in order. On failure, returns the number that were posted.
-    pub(super) fn post(&self, requests: &[WorkRequest]) -> Result<(), usize> {
+    pub(super) fn post_requests(&self, requests: &[WorkRequest]) -> Result<(), usize> {
         let pointers = self.0.read();
         let Some(pointers) = pointers.as_ref() else {
             return Err(0);
@@ -175,7 +175,7 @@ impl DeviceQueuePair {
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
-        let result = unsafe {
+        let return_code = unsafe {
             ibv_query_qp(
                 pointers.qp.as_ptr(),
                 &raw mut attributes,
@@ -183,7 +183,7 @@ impl DeviceQueuePair {
                 &raw mut init_attributes,
             )
         };
-        result != 0 || attributes.qp_state == ibv_qp_state::IBV_QPS_ERR
+        return_code != 0 || attributes.qp_state == ibv_qp_state::IBV_QPS_ERR
     }
 
     /// Moves the queue pair to the error state: no new work starts, and outstanding requests are
@@ -253,12 +253,12 @@ pub(super) unsafe fn post_work_requests(
     let mut bad_request = null_mut();
     // SAFETY: a live queue pair and a well-formed chain; the caller guarantees that the memory is
     // valid.
-    let code = unsafe { ibv_post_send(qp.as_ptr(), chain_head, &raw mut bad_request) };
-    if code == 0 {
+    let return_code = unsafe { ibv_post_send(qp.as_ptr(), chain_head, &raw mut bad_request) };
+    if return_code == 0 {
         return Ok(());
     }
     tracing::warn!(
-        error = %io::Error::from_raw_os_error(code),
+        error = %io::Error::from_raw_os_error(return_code),
         "failed to post a work request to the RDMA device"
     );
     Err(if bad_request.is_null() {
@@ -280,8 +280,8 @@ pub(super) unsafe fn enter_error_state(qp: NonNull<ibv_qp>) {
     attributes.qp_state = ibv_qp_state::IBV_QPS_ERR;
     let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
     // SAFETY: a live queue pair and a structure of the right type.
-    let code = unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, mask) };
-    if let Err(error) = check_return_code(code) {
+    let return_code = unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, mask) };
+    if let Err(error) = check_return_code(return_code) {
         tracing::debug!(%error, "failed to move a queue pair to the error state");
     }
 }

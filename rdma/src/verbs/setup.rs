@@ -46,7 +46,7 @@ impl PendingConnection {
     }
 
     /// Completes the setup. Call this after the peer's `Setup` message has arrived.
-    fn finish(
+    fn into_established_link(
         mut self,
         peer_private_data: Vec<u8>,
         encryption_state: ConnectionEncryption,
@@ -76,15 +76,15 @@ fn create_link(
     cm_endpoint: CmEndpoint,
     initial_credits: u16,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let context = cm_endpoint
+    let device_context = cm_endpoint
         .id
         .context()
         .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
-    let device = devices.get_or_open(context)?;
+    let device = devices.get_or_open(device_context)?;
     let cq_reservation = device.reserve_cq_entries(COMPLETIONS_MAX)?;
     let message_slots = device.allocate_message_slots()?;
     let device_queue_pair = DeviceQueuePair::create(&device, &cm_endpoint.id, &cq_reservation)?;
-    let mut connection_state = local_end.unconnected_queue_pair();
+    let mut connection_state = local_end.new_unconnected_queue_pair();
     connection_state.pool = device.numa_local_pool();
     let link = VerbsLink::new(
         connection_state,
@@ -127,27 +127,35 @@ pub(crate) async fn connect(
     link.add_credits(peer_greeting.initial_credits);
     link.start();
     let mut pending_connection = PendingConnection::new(link);
-    let session = local_end
+    let authenticated_session = local_end
         .authenticate_as_initiator(&mut pending_connection.stream)
         .await?;
     let encryption_offer = local_end.payload_encryption_offer();
     let setup_request = Setup {
         encryption: encryption_offer,
-        ..local_end.setup_message(SetupKind::Request, Provider::Verbs, private_data)
+        ..local_end.build_setup_message(SetupKind::Request, Provider::Verbs, private_data)
     };
-    let setup_request = setup_request
-        .encode(&session.key, Role::Initiator)
+    let setup_request_bytes = setup_request
+        .encode(&authenticated_session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    pending_connection.stream.write_all(&setup_request).await?;
-    let setup_response = read_setup(&mut pending_connection, &session.key, Role::Acceptor).await?;
-    let encryption_state = session
+    pending_connection
+        .stream
+        .write_all(&setup_request_bytes)
+        .await?;
+    let setup_response = read_setup(
+        &mut pending_connection,
+        &authenticated_session.key,
+        Role::Acceptor,
+    )
+    .await?;
+    let encryption_state = authenticated_session
         .into_encryption_state(
             &mut pending_connection.stream,
             encryption_offer,
             setup_response.check_response(encryption_offer)?,
         )
         .await?;
-    pending_connection.finish(setup_response.private_data, encryption_state)
+    pending_connection.into_established_link(setup_response.private_data, encryption_state)
 }
 
 /// Listens for RDMA connections until dropped.
@@ -197,18 +205,20 @@ impl VerbsListener {
             match cm_endpoint.next_event().await? {
                 // Migrate the new connection manager id to its own event channel now, while the
                 // listener's channel still exists.
-                CmEvent::Request(cm_id, Some(greeting)) => match CmEndpoint::from_request(cm_id) {
-                    Ok(cm_endpoint) => {
-                        return Ok(ConnectRequest {
-                            cm_endpoint,
-                            peer_greeting: greeting,
-                        });
+                CmEvent::ConnectRequest(cm_id, Some(peer_greeting)) => {
+                    match CmEndpoint::from_request(cm_id) {
+                        Ok(cm_endpoint) => {
+                            return Ok(ConnectRequest {
+                                cm_endpoint,
+                                peer_greeting,
+                            });
+                        }
+                        Err(error) => {
+                            tracing::warn!(%error, "failed to accept an RDMA connection request");
+                        }
                     }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to accept an RDMA connection request");
-                    }
-                },
-                CmEvent::Request(cm_id, None) => cm_id.reject(),
+                }
+                CmEvent::ConnectRequest(cm_id, None) => cm_id.reject(),
                 CmEvent::DeviceRemoved => {
                     tracing::warn!(address = %self.address, "the listener's RDMA device was removed; will listen again when the device returns");
                     if let Some(context) = cm_endpoint.id.context() {
@@ -254,7 +264,7 @@ pub(crate) struct ConnectRequest {
 
 /// Accepts the RDMA connection, authenticates the peer with the cluster key, and reads its setup
 /// request. The application then accepts or rejects that request.
-pub(crate) async fn handshake(
+pub(crate) async fn accept_and_authenticate(
     local_end: &LocalEnd,
     devices: &DeviceSet,
     connect_request: ConnectRequest,
@@ -262,10 +272,15 @@ pub(crate) async fn handshake(
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
     let ConnectRequest {
         cm_endpoint,
-        peer_greeting: greeting,
+        peer_greeting,
     } = connect_request;
     cm_endpoint.set_ack_timeout();
-    let link = create_link(local_end, devices, cm_endpoint, greeting.initial_credits)?;
+    let link = create_link(
+        local_end,
+        devices,
+        cm_endpoint,
+        peer_greeting.initial_credits,
+    )?;
     link.cm_endpoint
         .accept(LOCAL_GREETING, link.device.max_outstanding_reads)?;
     match link.cm_endpoint.next_event().await? {
@@ -279,16 +294,21 @@ pub(crate) async fn handshake(
     }
     link.start();
     let mut pending_connection = PendingConnection::new(link);
-    let session = accept_session(&mut pending_connection.stream, cluster_key, b"fabric").await?;
-    let connect_request =
-        read_setup(&mut pending_connection, &session.key, Role::Initiator).await?;
-    Ok((session, connect_request, pending_connection))
+    let authenticated_session =
+        accept_session(&mut pending_connection.stream, cluster_key, b"fabric").await?;
+    let setup_request = read_setup(
+        &mut pending_connection,
+        &authenticated_session.key,
+        Role::Initiator,
+    )
+    .await?;
+    Ok((authenticated_session, setup_request, pending_connection))
 }
 
-pub(crate) async fn accept(
+pub(crate) async fn accept_setup_request(
     local_end: &LocalEnd,
     mut pending_connection: PendingConnection,
-    session: Session,
+    authenticated_session: Session,
     setup_request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
@@ -298,32 +318,38 @@ pub(crate) async fn accept(
         Err(error) => {
             write_setup_response(
                 &mut pending_connection,
-                &local_end.encryption_required_message(Provider::Verbs),
-                &session.key,
+                &local_end.build_encryption_required_message(Provider::Verbs),
+                &authenticated_session.key,
             )
             .await?;
             return Err(error.into());
         }
     };
-    let setup_response = local_end.accept_message(Provider::Verbs, is_encrypted, private_data);
-    write_setup_response(&mut pending_connection, &setup_response, &session.key).await?;
-    let encryption_state = session
+    let setup_response =
+        local_end.build_accept_message(Provider::Verbs, is_encrypted, private_data);
+    write_setup_response(
+        &mut pending_connection,
+        &setup_response,
+        &authenticated_session.key,
+    )
+    .await?;
+    let encryption_state = authenticated_session
         .into_encryption_state(
             &mut pending_connection.stream,
             encryption_offer,
             is_encrypted,
         )
         .await?;
-    pending_connection.finish(setup_request.private_data, encryption_state)
+    pending_connection.into_established_link(setup_request.private_data, encryption_state)
 }
 
 /// Sends the acceptor's `Setup` response.
 pub(crate) async fn write_setup_response(
     pending_connection: &mut PendingConnection,
-    setup: &Setup,
+    setup_response: &Setup,
     session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
-    let bytes = setup
+    let bytes = setup_response
         .encode(session_key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
     Ok(pending_connection.stream.write_all(&bytes).await?)

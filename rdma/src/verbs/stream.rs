@@ -84,7 +84,13 @@ impl AsyncWrite for MessageStream {
         let (completion_tx, _) = oneshot::channel();
         let message = Bytes::copy_from_slice(bytes);
         self.link
-            .post([(Operation::Send { message }, Completer::Unit(completion_tx))].into_iter())
+            .post(
+                [(
+                    Operation::Send { message },
+                    Completer::WithoutBuffer(completion_tx),
+                )]
+                .into_iter(),
+            )
             .map_err(to_broken_pipe)?;
         Poll::Ready(Ok(bytes.len()))
     }

@@ -43,9 +43,10 @@ pub(super) fn runtime_for_numa_node(numa_node: Option<usize>) -> io::Result<Hand
     Ok(handle)
 }
 
-fn build_pinned_runtime(numa_node: usize, cpus: &[usize]) -> io::Result<Runtime> {
+fn build_pinned_runtime(numa_node: usize, cpu_ids: &[usize]) -> io::Result<Runtime> {
     let mut cpu_set = CpuSet::new();
-    cpus.iter()
+    cpu_ids
+        .iter()
         .filter(|cpu| **cpu < CpuSet::MAX_CPU)
         .for_each(|cpu| cpu_set.set(*cpu));
     let pin_thread = move || {
@@ -54,7 +55,7 @@ fn build_pinned_runtime(numa_node: usize, cpus: &[usize]) -> io::Result<Runtime>
         }
     };
     Builder::new_multi_thread()
-        .worker_threads(cpus.len().clamp(1, THREADS_PER_NUMA_NODE_MAX))
+        .worker_threads(cpu_ids.len().clamp(1, THREADS_PER_NUMA_NODE_MAX))
         .thread_name(format!("rdma-numa-{numa_node}"))
         .on_thread_start(pin_thread)
         .enable_all()
@@ -73,11 +74,11 @@ mod tests {
             .rfind(|cpu| allowed_cpus.is_set(*cpu))
             .unwrap();
         let runtime = build_pinned_runtime(1, &[last_cpu]).unwrap();
-        let affinity = runtime
+        let worker_affinity = runtime
             .block_on(async { tokio::spawn(async { sched_getaffinity(None) }).await })
             .unwrap()
             .unwrap();
-        assert!(affinity.count() == 1 && affinity.is_set(last_cpu));
+        assert!(worker_affinity.count() == 1 && worker_affinity.is_set(last_cpu));
     }
 
     #[tokio::test]

@@ -164,14 +164,19 @@ mod tests {
     /// would need network namespaces.
     #[test]
     fn same_host_is_detected_by_address() {
-        let same_host =
+        let are_on_same_host =
             |local: &str, peer: &str| is_same_host(local.parse().unwrap(), peer.parse().unwrap());
         assert!(
-            same_host("127.0.0.1", "127.0.0.2")
-                && same_host("::1", "::1")
-                && same_host("::ffff:127.0.0.1", "127.0.0.1")
+            are_on_same_host("127.0.0.1", "127.0.0.2")
+                && are_on_same_host("::1", "::1")
+                && are_on_same_host("::ffff:127.0.0.1", "127.0.0.1")
         );
-        assert!(same_host("10.0.0.4", "10.0.0.4") && same_host("::ffff:10.0.0.4", "10.0.0.4"));
-        assert!(!same_host("10.0.0.4", "10.0.0.5") && !same_host("fd00::4", "fd00::5"));
+        assert!(
+            are_on_same_host("10.0.0.4", "10.0.0.4")
+                && are_on_same_host("::ffff:10.0.0.4", "10.0.0.4")
+        );
+        assert!(
+            !are_on_same_host("10.0.0.4", "10.0.0.5") && !are_on_same_host("fd00::4", "fd00::5")
+        );
     }
 }

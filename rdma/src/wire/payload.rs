@@ -75,7 +75,7 @@ pub(crate) enum MessageBody {
 pub(crate) struct EncryptedWrite {
     /// Offset of the written data within the grant.
     pub(crate) offset: usize,
-    bytes: usize,
+    length_bytes: usize,
     tag: [u8; TAG_BYTES],
     cipher_key: Arc<LessSafeKey>,
     nonce: Nonce,
@@ -83,14 +83,14 @@ pub(crate) struct EncryptedWrite {
 
 impl EncryptedWrite {
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.length_bytes
     }
 
     /// Decrypts the data in place. If authentication fails, zeroes the data and returns false.
     pub(crate) fn open(self, grant_memory: &mut [u8]) -> bool {
         let Some(data) = grant_memory
             .get_mut(self.offset..)
-            .and_then(|rest| rest.get_mut(..self.bytes))
+            .and_then(|rest| rest.get_mut(..self.length_bytes))
         else {
             return false;
         };
@@ -105,7 +105,7 @@ impl EncryptedWrite {
     }
 }
 
-struct DirectionKeys {
+struct DirectionState {
     message_keys: RecordKeys,
     write_keys: RecordKeys,
     /// Set after an invalid message. All later messages are rejected.
@@ -114,13 +114,13 @@ struct DirectionKeys {
 
 /// The payload encryption state for both directions of a connection.
 pub(crate) struct PayloadCipher {
-    outgoing: Mutex<DirectionKeys>,
-    incoming: Mutex<DirectionKeys>,
+    outgoing: Mutex<DirectionState>,
+    incoming: Mutex<DirectionState>,
 }
 
 /// Holds the lock on the outgoing keys while a batch of operations is encrypted. Keep the guard
 /// until the operations are posted, so that nonces are assigned in posting order.
-pub(crate) struct EncryptGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
+pub(crate) struct EncryptGuard<'a>(parking_lot::MutexGuard<'a, DirectionState>);
 
 impl PayloadCipher {
     /// Derives the keys for both directions from the connection's shared secret.
@@ -146,16 +146,16 @@ impl PayloadCipher {
         outgoing_keys: (RecordKeys, RecordKeys),
         incoming_keys: (RecordKeys, RecordKeys),
     ) -> Self {
-        let new_direction_keys = |(message_keys, write_keys)| {
-            Mutex::new(DirectionKeys {
+        let new_direction_state = |(message_keys, write_keys)| {
+            Mutex::new(DirectionState {
                 message_keys,
                 write_keys,
                 has_seen_invalid_message: false,
             })
         };
         Self {
-            outgoing: new_direction_keys(outgoing_keys),
-            incoming: new_direction_keys(incoming_keys),
+            outgoing: new_direction_state(outgoing_keys),
+            incoming: new_direction_state(incoming_keys),
         }
     }
 
@@ -193,21 +193,18 @@ impl WriteDecryptionKey {
         offset: usize,
         notice: &WriteNotice,
     ) -> EncryptedWrite {
-        let Self {
-            cipher_key: key,
-            nonce,
-        } = self;
+        let Self { cipher_key, nonce } = self;
         EncryptedWrite {
             offset,
-            bytes: notice.bytes as usize,
+            length_bytes: notice.bytes as usize,
             tag: notice.tag,
-            cipher_key: key,
+            cipher_key,
             nonce,
         }
     }
 }
 
-impl DirectionKeys {
+impl DirectionState {
     fn decrypt_message(
         &mut self,
         message: &[u8],

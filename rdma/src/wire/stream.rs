@@ -44,7 +44,7 @@ impl KeyExchangeResult {
                 (Protocol::Tls(sealer), Protocol::Tls(opener))
             }
             Self::Legacy(secret) => {
-                let (sealer, opener) = legacy::record_ciphers(&secret, is_initiator)?;
+                let (sealer, opener) = legacy::derive_record_ciphers(&secret, is_initiator)?;
                 (Protocol::Legacy(sealer), Protocol::Legacy(opener))
             }
         };
@@ -66,17 +66,17 @@ pub struct Sealer(Protocol<tls::TlsSealer, record::Sealer>);
 
 impl Sealer {
     /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
-    /// the input ends, or once at least `limit` input bytes are consumed. The limit is checked only
+    /// the input ends, or once at least `input_limit_bytes` input bytes are consumed. The limit is checked only
     /// between records. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
-        limit: usize,
+        input_limit_bytes: usize,
         out: &mut Vec<u8>,
     ) -> usize {
         match &mut self.0 {
-            Protocol::Tls(sealer) => sealer.seal(parts, limit, out),
-            Protocol::Legacy(sealer) => sealer.seal(parts, limit, out),
+            Protocol::Tls(sealer) => sealer.seal(parts, input_limit_bytes, out),
+            Protocol::Legacy(sealer) => sealer.seal(parts, input_limit_bytes, out),
         }
     }
 }
@@ -85,21 +85,21 @@ impl Sealer {
 pub struct Opener(Protocol<tls::TlsOpener, record::Opener>);
 
 impl Opener {
-    /// Passes the next authenticated plaintext to `consume`, which returns how many of the bytes it
+    /// Passes the next authenticated plaintext to `consume_plaintext`, which returns how many of the bytes it
     /// used. Returns that number, or 0 at the end of the stream.
     ///
-    /// Calls `receive` to read ciphertext from the stream, and propagates its errors. After
+    /// Calls `read_ciphertext` to read ciphertext from the stream, and propagates its errors. After
     /// `WouldBlock`, the call can be retried. A record that was modified in transit fails with
     /// `InvalidData`.
     pub fn read_with(
         &mut self,
-        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
-        consume: impl FnOnce(&[u8]) -> usize,
+        read_ciphertext: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        consume_plaintext: impl FnOnce(&[u8]) -> usize,
     ) -> io::Result<usize> {
         match &mut self.0 {
-            Protocol::Tls(opener) => opener.read_with(receive, consume),
+            Protocol::Tls(opener) => opener.read_with(read_ciphertext, consume_plaintext),
             Protocol::Legacy(opener) => {
-                let consumed_len = consume(opener.fill(receive)?);
+                let consumed_len = consume_plaintext(opener.fill(read_ciphertext)?);
                 opener.consume(consumed_len);
                 Ok(consumed_len)
             }
@@ -110,9 +110,9 @@ impl Opener {
     pub fn read(
         &mut self,
         buf: &mut [u8],
-        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        read_ciphertext: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<usize> {
-        self.read_with(receive, |plaintext| {
+        self.read_with(read_ciphertext, |plaintext| {
             let copy_len = plaintext.len().min(buf.len());
             buf[..copy_len].copy_from_slice(&plaintext[..copy_len]);
             copy_len

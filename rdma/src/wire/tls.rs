@@ -64,9 +64,9 @@ impl TlsSession {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let mut connection = if is_initiator {
-            client_connection()
+            new_client_connection()
         } else {
-            server_connection()
+            new_server_connection()
         }
         .map_err(io::Error::other)?;
         connection.set_buffer_limit(None);
@@ -131,11 +131,11 @@ async fn send_pending_records(
     stream: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let mut records = Vec::new();
-    take_pending_records(connection, &mut records);
+    drain_pending_records_into(connection, &mut records);
     stream.write_all(&records).await
 }
 
-fn take_pending_records(connection: &mut Connection, out: &mut Vec<u8>) {
+fn drain_pending_records_into(connection: &mut Connection, out: &mut Vec<u8>) {
     // Writing to a vector cannot fail.
     while connection.wants_write() && connection.write_tls(out).is_ok() {}
 }
@@ -153,15 +153,16 @@ async fn receive_record(
     stream
         .read_exact(&mut record[TLS_RECORD_HEADER_BYTES..])
         .await?;
-    let mut unprocessed = &record[..];
-    while !unprocessed.is_empty() {
-        unprocessed = &unprocessed[feed_records(connection, unprocessed)?..];
+    let mut unprocessed_bytes = &record[..];
+    while !unprocessed_bytes.is_empty() {
+        unprocessed_bytes =
+            &unprocessed_bytes[feed_records_to_rustls(connection, unprocessed_bytes)?..];
     }
     Ok(())
 }
 
 /// Passes `records` to rustls, and returns the number of bytes that rustls accepted.
-fn feed_records(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
+fn feed_records_to_rustls(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
     let accepted_len = connection.read_tls(&mut records)?;
     connection
         .process_new_packets()
@@ -182,12 +183,12 @@ impl TlsSealer {
     pub(crate) fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
-        limit: usize,
+        input_limit_bytes: usize,
         out: &mut Vec<u8>,
     ) -> usize {
         let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
         let mut record_slices = Vec::new();
-        while consumed_bytes < limit {
+        while consumed_bytes < input_limit_bytes {
             record_slices.clear();
             let mut remaining_capacity = PLAINTEXT_BYTES_MAX;
             while remaining_capacity > 0 {
@@ -207,7 +208,7 @@ impl TlsSealer {
             // reported. The data is then discarded, as on a broken socket. Only the TLS alert is
             // appended to `out`.
             let _ = connection.writer().write_vectored(&record_slices);
-            take_pending_records(&mut connection, out);
+            drain_pending_records_into(&mut connection, out);
             consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;
         }
         consumed_bytes
@@ -241,7 +242,7 @@ impl TlsOpener {
                     Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                     Err(_) if self.unprocessed_range.is_empty() => break,
                     Err(_) => {
-                        self.unprocessed_range.start += feed_records(
+                        self.unprocessed_range.start += feed_records_to_rustls(
                             &mut connection,
                             &self.buffer[self.unprocessed_range.clone()],
                         )?;
@@ -268,7 +269,7 @@ fn crypto_provider() -> Arc<CryptoProvider> {
     })
 }
 
-fn client_connection() -> Result<Connection, rustls::Error> {
+fn new_client_connection() -> Result<Connection, rustls::Error> {
     let provider = crypto_provider();
     let verifier = Arc::new(AnyRawKeyVerifier(
         provider.signature_verification_algorithms,
@@ -284,7 +285,7 @@ fn client_connection() -> Result<Connection, rustls::Error> {
     Ok(ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?.into())
 }
 
-fn server_connection() -> Result<Connection, rustls::Error> {
+fn new_server_connection() -> Result<Connection, rustls::Error> {
     let certified_key = generate_ephemeral_key()
         .ok_or_else(|| rustls::Error::General("failed to generate an ephemeral TLS key".into()))?;
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
@@ -398,7 +399,7 @@ mod tests {
             .unwrap()
     }
 
-    fn connected_ends() -> [(TlsSealer, TlsOpener); 2] {
+    fn connect_and_split_ends() -> [(TlsSealer, TlsOpener); 2] {
         let (initiator, acceptor) = establish_both_ends(1, 1);
         [initiator, acceptor].map(|end| end.unwrap().split())
     }
@@ -455,8 +456,12 @@ mod tests {
             (duplex(1 << 16), duplex(1 << 16));
         let relay = async {
             let mut relay_sessions = [
-                (server_connection().unwrap(), relay_to_initiator, [0; 32]),
-                (client_connection().unwrap(), relay_to_acceptor, [0; 32]),
+                (
+                    new_server_connection().unwrap(),
+                    relay_to_initiator,
+                    [0; 32],
+                ),
+                (new_client_connection().unwrap(), relay_to_acceptor, [0; 32]),
             ];
             for (connection, stream, confirmation) in &mut relay_sessions {
                 while connection.reader().read_exact(confirmation).is_err() {
@@ -482,7 +487,7 @@ mod tests {
 
     #[test]
     fn data_flows_both_ways_across_key_updates() {
-        let mut ends = connected_ends();
+        let mut ends = connect_and_split_ends();
         for round in 0..6 {
             if round % 3 == 0 {
                 ends[0].0.0.lock().refresh_traffic_keys().unwrap();
@@ -504,7 +509,7 @@ mod tests {
         let [
             (mut client_sealer, mut client_opener),
             (mut server_sealer, mut server_opener),
-        ] = connected_ends();
+        ] = connect_and_split_ends();
         let (mut request, mut response) = (Vec::new(), Vec::new());
         client_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
         assert!(decrypt_records(&mut server_opener, &request.repeat(2), usize::MAX).is_err());
@@ -528,7 +533,7 @@ mod tests {
             lengths in prop::collection::vec(0usize..60_000, 1..6), limit in 1usize..100_000, max_read_bytes in 1usize..200_000,
         ) {
             let parts: Vec<Vec<u8>> = lengths.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
-            let ([(mut sealer, _), (_, mut opener)], plaintext, mut records) = (connected_ends(), parts.concat(), Vec::new());
+            let ([(mut sealer, _), (_, mut opener)], plaintext, mut records) = (connect_and_split_ends(), parts.concat(), Vec::new());
             let consumed = sealer.seal(parts.iter().map(Vec::as_slice), limit, &mut records);
             prop_assert!(consumed >= limit.min(plaintext.len()) && consumed < limit + PLAINTEXT_BYTES_MAX);
             prop_assert_eq!(sealer.seal([&plaintext[consumed..]], usize::MAX, &mut records), plaintext.len() - consumed);
@@ -537,7 +542,7 @@ mod tests {
 
         #[test]
         fn a_modified_record_is_rejected(offset in TLS_RECORD_HEADER_BYTES..1022, bit in 0u8..8) {
-            let ([(mut sealer, _), (_, mut opener)], mut records) = (connected_ends(), Vec::new());
+            let ([(mut sealer, _), (_, mut opener)], mut records) = (connect_and_split_ends(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut records);
             records[offset] ^= 1 << bit;
             prop_assert_eq!(decrypt_records(&mut opener, &records, usize::MAX).unwrap_err().kind(), io::ErrorKind::InvalidData);

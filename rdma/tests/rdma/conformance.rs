@@ -38,15 +38,15 @@ on_every_provider!(
     caller_memory_is_held_until_grants_end,
 );
 
-async fn new_write_grant(
+async fn grant_zeroed_buffer(
     connection: &Connection,
     domain: &tenfour_rdma::Domain,
-    bytes: usize,
+    length_bytes: usize,
 ) -> Grant<Unsealed> {
-    let mut buffer = domain.pool().lease(bytes).await.unwrap();
+    let mut buffer = domain.pool().lease(length_bytes).await.unwrap();
     buffer.fill(0);
     connection
-        .grant_write(buffer, 0..bytes, LONG_GRANT_TTL)
+        .grant_write(buffer, 0..length_bytes, LONG_GRANT_TTL)
         .unwrap()
 }
 
@@ -124,7 +124,7 @@ async fn immediate_arrives_after_written_data(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..scaled_repeat_count(200) {
-        let grant = new_write_grant(&server, &fabric.server_domain, 6000).await;
+        let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 6000).await;
         let data = pseudorandom_bytes(u64::from(round), 6000);
         let completion = client
             .post_write(
@@ -184,7 +184,7 @@ async fn written_data_arrives_before_next_message(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..u64::from(scaled_repeat_count(100)) {
-        let grant = new_write_grant(&server, &fabric.server_domain, 100_000).await;
+        let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 100_000).await;
         let data = pseudorandom_bytes(round, 100_000);
         let source = frozen_buffer(&fabric.client, &data);
         let completion = client
@@ -212,7 +212,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         let mut read_completions = Vec::new();
         let mut grants = Vec::new();
         for i in 0..32u64 {
-            let write_grant = new_write_grant(&remote_end, &remote_domain, 5000).await;
+            let write_grant = grant_zeroed_buffer(&remote_end, &remote_domain, 5000).await;
             let source = frozen_buffer(&local_domain, &pseudorandom_bytes(i, 5000));
             write_completions.push(
                 local_end
@@ -278,7 +278,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
 async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_write_grant(&server, &fabric.server_domain, 64).await;
+    let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 64).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let send_all = async {
         let mut last_completion = None;
@@ -309,7 +309,7 @@ async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
     let data = pseudorandom_bytes(9, 1 << 20);
     let source = frozen_buffer(&fabric.client, &data);
     for _ in 0..scaled_repeat_count(20) {
-        let grant = new_write_grant(&server, &fabric.server_domain, 1 << 20).await;
+        let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 1 << 20).await;
         client
             .write(source.clone(), grant.remote(), None)
             .await
@@ -362,7 +362,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
             let fabric = &fabric;
             async move {
                 for round in 0..u64::from(scaled_repeat_count(20)) {
-                    let grant = new_write_grant(server, &fabric.server_domain, 4096).await;
+                    let grant = grant_zeroed_buffer(server, &fabric.server_domain, 4096).await;
                     let data = pseudorandom_bytes(i as u64 * 1000 + round, 4096);
                     client
                         .write(
@@ -405,7 +405,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
     let stripe = frozen_buffer(&fabric.client, &data);
     let (mut grants, mut completions) = (Vec::new(), Vec::new());
     for (i, (client, server)) in connection_pairs.iter().enumerate() {
-        let grant = new_write_grant(server, &fabric.server_domain, 4096).await;
+        let grant = grant_zeroed_buffer(server, &fabric.server_domain, 4096).await;
         let shard = stripe.slice(i * 4096..(i + 1) * 4096).unwrap();
         completions.push(
             client
@@ -430,7 +430,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
     let (client, server) = fabric.connect().await;
     let data = pseudorandom_bytes(4, 1 << 20);
     for round in 0..scaled_repeat_count(20) {
-        let grant = new_write_grant(&server, &fabric.server_domain, 1 << 20).await;
+        let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 1 << 20).await;
         let completion = client
             .post_write(
                 frozen_buffer(&fabric.client, &data),
@@ -485,7 +485,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
 async fn memory_is_freed_after_completion_handle_is_dropped(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_write_grant(&server, &fabric.server_domain, 4096).await;
+    let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 4096).await;
     let retained_completion = client
         .post_write(
             frozen_buffer(&fabric.client, &[1; 4096]),
@@ -515,7 +515,7 @@ async fn memory_is_freed_after_completion_handle_is_dropped(provider: Provider) 
 async fn sealed_grant_returns_its_buffer(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let mut grant = new_write_grant(&server, &fabric.server_domain, 4096).await;
+    let mut grant = grant_zeroed_buffer(&server, &fabric.server_domain, 4096).await;
     for round in 0..scaled_repeat_count(50) as u8 {
         client
             .write(
@@ -554,7 +554,7 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_write_grant(&server, &fabric.server_domain, 1 << 20).await;
+    let grant = grant_zeroed_buffer(&server, &fabric.server_domain, 1 << 20).await;
     let started_at = std::time::Instant::now();
     let round_count = scaled_repeat_count(320);
     for round in 1..=round_count {
@@ -654,7 +654,7 @@ async fn caller_memory_works_as_write_source_and_read_destination(provider: Prov
     );
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
     let source_slice = source.slice(1..UNALIGNED_BYTES - 1).unwrap();
-    let grant = new_write_grant(&server, &fabric.server_domain, UNALIGNED_BYTES).await;
+    let grant = grant_zeroed_buffer(&server, &fabric.server_domain, UNALIGNED_BYTES).await;
     let write_result = client.write(source_slice, grant.remote(), None).await;
     if provider == Provider::Shm {
         assert_eq!(
@@ -695,7 +695,7 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let pool = fabric.server_domain.pool().clone();
     let holds_adopted_bytes =
-        |bytes: usize| pool.adopted_memory_stats().adopted_bytes == bytes as u64;
+        |byte_count: usize| pool.adopted_memory_stats().adopted_bytes == byte_count as u64;
     for round in 0..scaled_repeat_count(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES].into_boxed_slice());
@@ -720,11 +720,11 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     // If `grant_write` fails, the error hands the buffer back immediately.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
-    let rejection = server
+    let grant_failure = server
         .grant_write(buffer, 5..11, LONG_GRANT_TTL)
         .unwrap_err();
     assert_eq!(
-        (rejection.error, &rejection.buffer[..]),
+        (grant_failure.error, &grant_failure.buffer[..]),
         (GrantError::OutOfRange, &[4; 10][..])
     );
 }

@@ -37,43 +37,46 @@ const GRANTED_RANGE: std::ops::Range<usize> = 4096..8192;
 
 /// Both ends of one connection.
 struct ConnectedPair {
-    client: Connection,
-    server: Connection,
+    client_end: Connection,
+    server_end: Connection,
 }
 
 impl ConnectedPair {
     async fn new(fabric: &mut TestFabric) -> Self {
-        let (client, server) = fabric.connect().await;
-        Self { client, server }
+        let (client_end, server_end) = fabric.connect().await;
+        Self {
+            client_end,
+            server_end,
+        }
     }
 
     /// Asserts that a remote access error has left both ends permanently in the error state.
     async fn assert_failed_with_remote_access_error(&self, fabric: &TestFabric) {
-        self.client.closed().await;
-        self.server.closed().await;
-        assert!(!self.client.is_connected() && !self.server.is_connected());
+        self.client_end.closed().await;
+        self.server_end.closed().await;
+        assert!(!self.client_end.is_connected() && !self.server_end.is_connected());
         assert_eq!(
-            self.client.error(),
+            self.client_end.error(),
             Some(ConnectionError::Operation(OperationError::RemoteAccess))
         );
         assert_eq!(
-            self.server.error(),
+            self.server_end.error(),
             Some(ConnectionError::Rejected(OperationError::RemoteAccess))
         );
-        for end in [&self.client, &self.server] {
+        for end in [&self.client_end, &self.server_end] {
             assert_eq!(
                 end.send(Bytes::from_static(b"later")).await,
                 Err(OperationError::Flushed)
             );
             assert!(end.recv().await.is_err());
         }
-        let result = self.server.grant_write(
+        let grant_result = self.server_end.grant_write(
             fabric.server_domain.pool().try_lease(1).unwrap(),
             0..1,
             LONG_GRANT_TTL,
         );
         assert_eq!(
-            result.err().map(|rejection| rejection.error),
+            grant_result.err().map(|rejection| rejection.error),
             Some(GrantError::Disconnected)
         );
     }
@@ -120,13 +123,13 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         buffer.fill(0xee);
         let read_only_buffer = buffer.freeze();
         let read_grant = pair
-            .server
+            .server_end
             .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
         let mut buffer = fabric.server_domain.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
         let write_grant = pair
-            .server
+            .server_end
             .grant_write(buffer, GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
         let remote_range = if label == "a grant for the opposite access" {
@@ -135,7 +138,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             mutate(write_grant.remote())
         };
         let source = frozen_buffer(&fabric.client, &vec![1; remote_range.bytes as usize]);
-        let result = pair.client.write(source, remote_range, Some(1)).await;
+        let result = pair.client_end.write(source, remote_range, Some(1)).await;
         assert_eq!(
             result,
             Err(OperationError::RemoteAccess),
@@ -143,8 +146,8 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         );
         pair.assert_failed_with_remote_access_error(&fabric).await;
         assert_eq!(
-            pair.server.recv().await.err(),
-            pair.server.error(),
+            pair.server_end.recv().await.err(),
+            pair.server_end.error(),
             "a rejected WRITE should deliver no immediate data"
         );
         let untouched_buffer = write_grant.seal().await.into_buffer();
@@ -159,20 +162,20 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         // A READ of the invalid range must fail too.
         let pair = ConnectedPair::new(&mut fabric).await;
         let read_grant = pair
-            .server
+            .server_end
             .grant_read(read_only_buffer.clone(), GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
         let write_grant = pair
-            .server
+            .server_end
             .grant_write(untouched_buffer, GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
-        let remote = if label == "a grant for the opposite access" {
+        let remote_range = if label == "a grant for the opposite access" {
             write_grant.remote()
         } else {
             mutate(read_grant.remote())
         };
         let read_buffer = fabric.client.pool().lease(3 * 4096).await.unwrap();
-        let result = pair.client.read(read_buffer, remote).await;
+        let result = pair.client_end.read(read_buffer, remote_range).await;
         assert_eq!(
             result.err(),
             Some(OperationError::RemoteAccess),
@@ -220,12 +223,12 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
         let pair = ConnectedPair::new(&mut fabric).await;
         let buffer = pool.adopt_bytes(vec![0xee; 3 * 4096].into_boxed_slice());
         let grant = pair
-            .server
+            .server_end
             .grant_write(buffer, GRANTED_RANGE, LONG_GRANT_TTL)
             .unwrap();
         let remote_range = mutate(grant.remote());
         let source = frozen_buffer(&fabric.client, &vec![1; remote_range.bytes as usize]);
-        let result = pair.client.write(source, remote_range, None).await;
+        let result = pair.client_end.write(source, remote_range, None).await;
         assert_eq!(
             result,
             Err(OperationError::RemoteAccess),
@@ -246,11 +249,11 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
     let grant = pair
-        .server
+        .server_end
         .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
         .unwrap();
     let read_buffer = fabric.client.pool().lease(4096).await.unwrap();
-    let result = pair.client.read(read_buffer, grant.remote()).await;
+    let result = pair.client_end.read(read_buffer, grant.remote()).await;
     assert_eq!(
         result.err(),
         Some(OperationError::RemoteAccess),
@@ -260,13 +263,13 @@ async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
     let buffer = grant.seal().await.into_buffer();
     let pair = ConnectedPair::new(&mut fabric).await;
     let grant = pair
-        .server
+        .server_end
         .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
         .unwrap();
     let remote_range = grant.remote();
     let buffer = grant.seal().await.into_buffer();
     let result = pair
-        .client
+        .client_end
         .write(frozen_buffer(&fabric.client, &[1]), remote_range, None)
         .await;
     assert_eq!(
@@ -288,7 +291,10 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
             LONG_GRANT_TTL
         };
         let buffer = fabric.server_domain.pool().lease(3 * 4096).await.unwrap();
-        let grant = pair.server.grant_write(buffer, GRANTED_RANGE, ttl).unwrap();
+        let grant = pair
+            .server_end
+            .grant_write(buffer, GRANTED_RANGE, ttl)
+            .unwrap();
         let remote_range = grant.remote();
         let mut expired_grant = None;
         match invalidation_cause {
@@ -300,7 +306,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
             }
         }
         let result = pair
-            .client
+            .client_end
             .write(frozen_buffer(&fabric.client, &[1; 10]), remote_range, None)
             .await;
         assert_eq!(
@@ -313,8 +319,11 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
 
         let pair = ConnectedPair::new(&mut fabric).await;
         let source = frozen_buffer(&fabric.server_domain, &[1; 3 * 4096]);
-        let grant = pair.server.grant_read(source, GRANTED_RANGE, ttl).unwrap();
-        let remote = grant.remote();
+        let grant = pair
+            .server_end
+            .grant_read(source, GRANTED_RANGE, ttl)
+            .unwrap();
+        let remote_range = grant.remote();
         let mut expired_grant = None;
         match invalidation_cause {
             "dropped" => drop(grant),
@@ -325,7 +334,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
             }
         }
         let read_buffer = fabric.client.pool().lease(4096).await.unwrap();
-        let result = pair.client.read(read_buffer, remote).await;
+        let result = pair.client_end.read(read_buffer, remote_range).await;
         assert_eq!(
             result.err(),
             Some(OperationError::RemoteAccess),
@@ -344,11 +353,11 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
     );
     let buffer = fabric.server_domain.pool().lease(4096).await.unwrap();
     let grant = granting_pair
-        .server
+        .server_end
         .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
         .unwrap();
     let result = other_pair
-        .client
+        .client_end
         .write(
             frozen_buffer(&fabric.client, &[1; 4096]),
             grant.remote(),
@@ -361,7 +370,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
         .await;
     // The connection that owns the grant is unaffected.
     granting_pair
-        .client
+        .client_end
         .write(
             frozen_buffer(&fabric.client, &[7; 4096]),
             grant.remote(),
@@ -375,7 +384,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
 async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
-    let mut accepted_count = 0;
+    let mut accepted_key_count = 0;
     // On verbs, generate 32-bit keys, because RDMA devices check only 32 bits. Also make fewer
     // attempts, because each needs a new connection and verbs connections are slow to set up.
     let (attempt_count, key_mask) = if provider == Provider::Verbs {
@@ -392,12 +401,12 @@ async fn random_keys_are_rejected(provider: Provider) {
             bytes: 64,
             key: rand::random::<u64>() & key_mask,
         };
-        accepted_count += u32::from(
+        accepted_key_count += u32::from(
             client.write(source.clone(), remote_range, None).await
                 != Err(OperationError::RemoteAccess),
         );
     }
-    assert_eq!(accepted_count, 0);
+    assert_eq!(accepted_key_count, 0);
 }
 
 async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
@@ -405,7 +414,7 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = fabric.server_domain.pool().lease(4096).await.unwrap();
     let grant = pair
-        .server
+        .server_end
         .grant_write(buffer, 0..4096, LONG_GRANT_TTL)
         .unwrap();
     let source = frozen_buffer(&fabric.client, &[3; 4096]);
@@ -414,7 +423,7 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
         let mut remote_range = grant.remote();
         remote_range.key ^= u64::from(i == 20);
         match pair
-            .client
+            .client_end
             .post_write(source.clone(), remote_range, None)
             .await
         {
@@ -440,7 +449,7 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
     };
     let message = Bytes::from_static(b"never");
     let write_then_send_completion = pair
-        .client
+        .client_end
         .post_write_then_send(source.clone(), invalid_remote_range, message)
         .await
         .unwrap();
@@ -466,7 +475,7 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
-    let expected = vec![0xaa; 15 << 20];
+    let new_owner_bytes = vec![0xaa; 15 << 20];
     for round in 0..u64::from(scaled_repeat_count(60)) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server_domain.pool().lease(256 << 10).await.unwrap();
@@ -489,15 +498,18 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
             drop(grant);
         } else {
             let sealed_grant = grant.seal().await;
-            let snapshot = sealed_grant.to_vec();
+            let bytes_when_sealed = sealed_grant.to_vec();
             tokio::time::sleep(Duration::from_micros(200)).await;
-            assert!(sealed_grant[..] == snapshot[..], "sealed bytes changed");
+            assert!(
+                sealed_grant[..] == bytes_when_sealed[..],
+                "sealed bytes changed"
+            );
         }
         let mut reused_buffer = fabric.server_domain.pool().lease(15 << 20).await.unwrap();
-        reused_buffer.copy_from_slice(&expected);
+        reused_buffer.copy_from_slice(&new_owner_bytes);
         write_burst.await.unwrap();
         assert!(
-            reused_buffer[..] == expected[..],
+            reused_buffer[..] == new_owner_bytes[..],
             "a late WRITE changed reused memory in round {round}"
         );
     }
@@ -536,14 +548,14 @@ async fn locally_rejected_operations_keep_the_connection_open(provider: Provider
         Some(OperationError::LocalProtection)
     );
     let buffer_from_client_pool = fabric.client.pool().try_lease(10).unwrap();
-    let rejection = server
+    let grant_failure = server
         .grant_write(buffer_from_client_pool, 0..10, LONG_GRANT_TTL)
         .err()
         .unwrap();
-    assert_eq!(rejection.error, GrantError::OtherDomain);
+    assert_eq!(grant_failure.error, GrantError::OtherDomain);
     assert!(
         client
-            .grant_write(rejection.buffer, 0..10, LONG_GRANT_TTL)
+            .grant_write(grant_failure.buffer, 0..10, LONG_GRANT_TTL)
             .is_ok(),
         "the rejected buffer should be usable again"
     );
@@ -668,7 +680,12 @@ async fn dropping_the_last_clone_closes_the_connection(provider: Provider) {
 
 async fn peer_with_wrong_cluster_key_is_rejected(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
-    let other_cluster_domain = open(provider, &ClusterKey::generate(), "other-cluster", tunables());
+    let other_cluster_domain = open(
+        provider,
+        &ClusterKey::generate(),
+        "other-cluster",
+        tunables(),
+    );
     let server_endpoint = fabric.listener.local_endpoint();
     for _ in 0..3 {
         let error = other_cluster_domain
@@ -699,26 +716,29 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         assert_eq!(connect_request.private_data(), [1; 56]);
         connect_request.reject().await;
     };
-    let (result, ()) = tokio::join!(
+    let (connect_result, ()) = tokio::join!(
         fabric.client.connect(&server_endpoint, options),
         reject_future
     );
-    assert!(matches!(result, Err(ConnectError::Rejected)));
+    assert!(matches!(connect_result, Err(ConnectError::Rejected)));
 
     let options = ConnectOptions {
         private_data: vec![1; 57],
         ..Default::default()
     };
-    let result = fabric.client.connect(&server_endpoint, options).await;
-    assert!(matches!(result, Err(ConnectError::PrivateDataTooLong)));
+    let connect_result = fabric.client.connect(&server_endpoint, options).await;
+    assert!(matches!(
+        connect_result,
+        Err(ConnectError::PrivateDataTooLong)
+    ));
 
     // Nobody calls `accept`, so the connection attempt times out.
     let options = ConnectOptions {
         timeout: Duration::from_millis(50),
         ..Default::default()
     };
-    let result = fabric.client.connect(&server_endpoint, options).await;
-    assert!(matches!(result, Err(ConnectError::Timeout)));
+    let connect_result = fabric.client.connect(&server_endpoint, options).await;
+    assert!(matches!(connect_result, Err(ConnectError::Timeout)));
     // The timed-out request may still be in the accept queue; discard it.
     if let Ok(stale_request) = tokio::time::timeout(
         scale_by_slowdown(Duration::from_secs(1)),
@@ -734,11 +754,14 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         Provider::Tcp | Provider::Verbs => Provider::Shm,
     };
     let other_endpoint = endpoint(other_provider, &fabric.dir);
-    let result = fabric
+    let connect_result = fabric
         .client
         .connect(&other_endpoint, ConnectOptions::default())
         .await;
-    assert!(matches!(result, Err(ConnectError::WrongProvider { .. })));
+    assert!(matches!(
+        connect_result,
+        Err(ConnectError::WrongProvider { .. })
+    ));
     assert!(matches!(
         fabric.server_domain.listen(&other_endpoint).await,
         Err(ListenError::WrongProvider { .. })
@@ -752,7 +775,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     );
     let TestFabric {
         listener,
-        server_domain: server,
+        server_domain,
         client,
         dir: _dir,
         ..
@@ -760,7 +783,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     drop(listener);
     let mut new_listener = None;
     for _ in 0..500 {
-        match server.listen(&server_endpoint).await {
+        match server_domain.listen(&server_endpoint).await {
             Ok(listener) => {
                 new_listener = Some(listener);
                 break;
@@ -769,18 +792,21 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         }
     }
     drop(new_listener.expect("the endpoint should be free again"));
-    let mut result = client
+    let mut connect_result = client
         .connect(&server_endpoint, ConnectOptions::default())
         .await;
     for _ in 0..100 {
-        if matches!(result, Err(ConnectError::Io(_))) {
+        if matches!(connect_result, Err(ConnectError::Io(_))) {
             break;
         }
-        result = client
+        connect_result = client
             .connect(&server_endpoint, ConnectOptions::default())
             .await;
     }
-    assert!(matches!(result, Err(ConnectError::Io(_))), "{result:?}");
+    assert!(
+        matches!(connect_result, Err(ConnectError::Io(_))),
+        "{connect_result:?}"
+    );
 }
 
 async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provider) {
@@ -800,8 +826,12 @@ async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provi
             // The RDMA connection manager offers no way to open a connection and send nothing, so
             // use peers with the wrong key instead.
             _ => {
-                let other_cluster_domain =
-                    open(provider, &ClusterKey::generate(), "other-cluster", tunables());
+                let other_cluster_domain = open(
+                    provider,
+                    &ClusterKey::generate(),
+                    "other-cluster",
+                    tunables(),
+                );
                 let server_endpoint = server_endpoint.clone();
                 let connect_future = async move {
                     other_cluster_domain

@@ -72,9 +72,9 @@ mod verbs {
         let cluster_key = ClusterKey::generate();
         let [server_domain, client_domain] =
             ["server", "client"].map(|name| open(Provider::Verbs, &cluster_key, name, tunables()));
-        let addresses = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
-        let listen_endpoints =
-            addresses.map(|address| ListenEndpoint::from(address.parse::<Endpoint>().unwrap()));
+        let listen_addresses = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
+        let listen_endpoints = listen_addresses
+            .map(|address| ListenEndpoint::from(address.parse::<Endpoint>().unwrap()));
         let mut listeners = server_domain.listen_all(&listen_endpoints).await.unwrap();
         let source = frozen_buffer(&client_domain, &pseudorandom_bytes(1, 100_000));
         for listener in &mut listeners {

@@ -36,25 +36,25 @@ fn open_tcp_domain(cluster_key: &ClusterKey, encryption: WireEncryption) -> Doma
 
 /// A client domain and a listening server domain.
 struct DomainPair {
-    client: Domain,
-    server: Domain,
+    client_domain: Domain,
+    server_domain: Domain,
     listener: Listener,
 }
 
 impl DomainPair {
     async fn new(client_encryption: WireEncryption, server_encryption: WireEncryption) -> Self {
         let cluster_key = ClusterKey::generate();
-        let (client, server) = (
+        let (client_domain, server_domain) = (
             open_tcp_domain(&cluster_key, client_encryption),
             open_tcp_domain(&cluster_key, server_encryption),
         );
-        let listener = server
+        let listener = server_domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
             .unwrap();
         Self {
-            client,
-            server,
+            client_domain,
+            server_domain,
             listener,
         }
     }
@@ -72,9 +72,12 @@ impl DomainPair {
         &mut self,
         address: SocketAddr,
     ) -> Result<(Connection, Connection), ConnectError> {
-        let (client, endpoint) = (self.client.clone(), Endpoint::Tcp(address));
-        let connect_task =
-            tokio::spawn(async move { client.connect(&endpoint, ConnectOptions::default()).await });
+        let (client_domain, endpoint) = (self.client_domain.clone(), Endpoint::Tcp(address));
+        let connect_task = tokio::spawn(async move {
+            client_domain
+                .connect(&endpoint, ConnectOptions::default())
+                .await
+        });
         tokio::select! {
             // A rejected client never reaches `accept`.
             incoming = self.listener.accept() => {
@@ -95,13 +98,18 @@ async fn exercise_all_operations(
     server_end: &Connection,
     payload: &[u8],
 ) {
-    let buffer = domains.server.pool().lease(payload.len()).await.unwrap();
+    let buffer = domains
+        .server_domain
+        .pool()
+        .lease(payload.len())
+        .await
+        .unwrap();
     let grant = server_end
         .grant_write(buffer, 0..payload.len(), LONG_GRANT_TTL)
         .unwrap();
     client_end
         .write(
-            frozen_buffer(&domains.client, payload),
+            frozen_buffer(&domains.client_domain, payload),
             grant.remote(),
             Some(1),
         )
@@ -114,12 +122,17 @@ async fn exercise_all_operations(
     assert_eq!(&grant.seal().await[..], payload);
     let grant = client_end
         .grant_read(
-            frozen_buffer(&domains.client, payload),
+            frozen_buffer(&domains.client_domain, payload),
             0..payload.len(),
             LONG_GRANT_TTL,
         )
         .unwrap();
-    let read_buffer = domains.server.pool().lease(payload.len()).await.unwrap();
+    let read_buffer = domains
+        .server_domain
+        .pool()
+        .lease(payload.len())
+        .await
+        .unwrap();
     assert_eq!(
         &server_end.read(read_buffer, grant.remote()).await.unwrap()[..],
         payload
@@ -277,13 +290,18 @@ async fn tampered_record_closes_connection_and_never_reaches_granted_memory() {
         let (client_end, server_end) = with_step_timeout(domains.connect(proxy_address))
             .await
             .unwrap();
-        let mut buffer = domains.server.pool().lease(payload.len()).await.unwrap();
+        let mut buffer = domains
+            .server_domain
+            .pool()
+            .lease(payload.len())
+            .await
+            .unwrap();
         buffer.fill(0);
         let grant = server_end
             .grant_write(buffer, 0..payload.len(), LONG_GRANT_TTL)
             .unwrap();
         let write_result = with_step_timeout(client_end.write(
-            frozen_buffer(&domains.client, &payload),
+            frozen_buffer(&domains.client_domain, &payload),
             grant.remote(),
             Some(1),
         ))
@@ -321,7 +339,7 @@ async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
     let proxy_address = start_tampering_proxy(domains.server_address(), Attack::Downgrade).await;
     let proxy_endpoint = Endpoint::Tcp(proxy_address);
     let connect_future = domains
-        .client
+        .client_domain
         .connect(&proxy_endpoint, ConnectOptions::default());
     let error = tokio::select! {
         result = with_step_timeout(connect_future) => result.unwrap_err(),
@@ -340,15 +358,15 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         (config.encryption, config.allows_payload_encryption) = (encryption, true);
         Domain::open(config).unwrap()
     };
-    let (client, server) = (open_domain(Always), open_domain(Auto));
-    let mut listener = server
+    let (client_domain, server_domain) = (open_domain(Always), open_domain(Auto));
+    let mut listener = server_domain
         .listen(&common::endpoint(provider, &dir))
         .await
         .unwrap();
     let endpoint = listener.local_endpoint();
     let accept_future = async { listener.accept().await.unwrap().accept(Vec::new()).await };
     let (client_end, server_end) = tokio::join!(
-        client.connect(&endpoint, ConnectOptions::default()),
+        client_domain.connect(&endpoint, ConnectOptions::default()),
         accept_future
     );
     let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
@@ -358,7 +376,11 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     );
 
     let payload = pseudorandom_bytes(79, 3 << 20);
-    let mut buffer = server.pool().lease(payload.len() + 100).await.unwrap();
+    let mut buffer = server_domain
+        .pool()
+        .lease(payload.len() + 100)
+        .await
+        .unwrap();
     buffer.fill(7);
     let grant = server_end
         .grant_write(buffer, 100..payload.len() + 100, LONG_GRANT_TTL)
@@ -372,7 +394,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     };
     client_end
         .write(
-            frozen_buffer(&client, first_part),
+            frozen_buffer(&client_domain, first_part),
             remote_range_for(0, first_part),
             None,
         )
@@ -380,7 +402,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         .unwrap();
     let post_result = client_end
         .post_write_then_send(
-            frozen_buffer(&client, second_part),
+            frozen_buffer(&client_domain, second_part),
             remote_range_for(first_part.len(), second_part),
             "all".into(),
         )
@@ -393,14 +415,14 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
 
     let client_grant = client_end
         .grant_write(
-            client.pool().lease(10).await.unwrap(),
+            client_domain.pool().lease(10).await.unwrap(),
             0..10,
             LONG_GRANT_TTL,
         )
         .unwrap();
     server_end
         .write(
-            frozen_buffer(&server, b"slot"),
+            frozen_buffer(&server_domain, b"slot"),
             client_grant.remote(),
             Some(5),
         )
@@ -420,10 +442,10 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
 
     // Encryption overwrites the source buffer, so a buffer that has clones cannot be sent in place.
     // Read grants are rejected, because they would expose plain text.
-    let shared_buffer = frozen_buffer(&client, b"shared");
+    let shared_buffer = frozen_buffer(&client_domain, b"shared");
     assert!(
         !client_end.can_send_in_place(&shared_buffer.clone())
-            && client_end.can_send_in_place(&frozen_buffer(&client, b"alone"))
+            && client_end.can_send_in_place(&frozen_buffer(&client_domain, b"alone"))
     );
     assert!(matches!(
         client_end.grant_read(shared_buffer, 0..6, LONG_GRANT_TTL),

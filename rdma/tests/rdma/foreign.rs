@@ -89,12 +89,12 @@ async fn read_and_wait(
 
 async fn write_and_wait(
     queue_pair: &ForeignPair,
-    source: Frozen,
+    source_buffer: Frozen,
     remote_address: RemoteAddress,
     immediate: Option<u32>,
 ) -> Result<(), OperationError> {
     queue_pair
-        .post_write(source, remote_address, immediate)
+        .post_write(source_buffer, remote_address, immediate)
         .await?
         .wait()
         .await
@@ -145,53 +145,62 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn reads_writes_and_immediates_work() {
         with_step_timeout(async {
-            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_domain, client_domain) =
+                (open_foreign_domain("server"), open_foreign_domain("client"));
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::None),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::None),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
-            for size in [1, 4096, 300_000] {
-                let data = pseudorandom_bytes(size as u64, size);
+            for transfer_bytes in [1, 4096, 300_000] {
+                let data = pseudorandom_bytes(transfer_bytes as u64, transfer_bytes);
                 let exposed_memory = client_qp
-                    .expose_for_read(frozen_buffer(&client, &data))
+                    .expose_for_read(frozen_buffer(&client_domain, &data))
                     .unwrap();
                 assert!(
-                    read_and_wait(&server_qp, &server, size, exposed_memory.remote_address())
-                        .await
-                        .unwrap()
+                    read_and_wait(
+                        &server_qp,
+                        &server_domain,
+                        transfer_bytes,
+                        exposed_memory.remote_address()
+                    )
+                    .await
+                    .unwrap()
                         == data,
-                    "{size}"
+                    "{transfer_bytes}"
                 );
                 drop(exposed_memory);
                 let exposed_memory = client_qp
-                    .expose_for_write(client.pool().try_lease(size).unwrap())
+                    .expose_for_write(client_domain.pool().try_lease(transfer_bytes).unwrap())
                     .unwrap();
                 write_and_wait(
                     &server_qp,
-                    frozen_buffer(&server, &data),
+                    frozen_buffer(&server_domain, &data),
                     exposed_memory.remote_address(),
                     None,
                 )
                 .await
                 .unwrap();
-                assert!(exposed_memory.revoke().unwrap()[..] == data, "{size}");
+                assert!(
+                    exposed_memory.revoke().unwrap()[..] == data,
+                    "{transfer_bytes}"
+                );
             }
             // Reverse the direction: the client writes into the server's memory, and signals
             // completion with immediate data.
             let (write_only_server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::WriteOnly),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::WriteOnly),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
             let exposed_memory = write_only_server_qp
-                .expose_for_write(server.pool().try_lease(5000).unwrap())
+                .expose_for_write(server_domain.pool().try_lease(5000).unwrap())
                 .unwrap();
             write_only_server_qp.post_receive().unwrap();
             let data = pseudorandom_bytes(7, 5000);
             write_and_wait(
                 &client_qp,
-                frozen_buffer(&client, &data),
+                frozen_buffer(&client_domain, &data),
                 exposed_memory.remote_address(),
                 Some(0xdead_beef),
             )
@@ -206,14 +215,14 @@ mod verbs {
             assert!(!write_only_server_qp.is_broken());
             let late_write_result = write_and_wait(
                 &client_qp,
-                frozen_buffer(&client, &data),
+                frozen_buffer(&client_domain, &data),
                 remote_address,
                 None,
             )
             .await;
             assert_eq!(late_write_result, Err(OperationError::RemoteAccess));
             drop((server_qp, write_only_server_qp, client_qp));
-            wait_until_all_buffers_are_released([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server_domain, &client_domain]).await;
         })
         .await;
     }
@@ -222,27 +231,28 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn unexposed_memory_is_inaccessible() {
         with_step_timeout(async {
-            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_domain, client_domain) =
+                (open_foreign_domain("server"), open_foreign_domain("client"));
             let data = pseudorandom_bytes(3, 4096);
             for case_index in 0..50 {
                 let (write_only_server_qp, client_qp) = connect_queue_pairs(
-                    (&server, PeerAccess::WriteOnly),
-                    (&client, PeerAccess::ReadWrite),
+                    (&server_domain, PeerAccess::WriteOnly),
+                    (&client_domain, PeerAccess::ReadWrite),
                 )
                 .await;
                 let (other_server_qp, _other_client_pair) = connect_queue_pairs(
-                    (&server, PeerAccess::WriteOnly),
-                    (&client, PeerAccess::ReadWrite),
+                    (&server_domain, PeerAccess::WriteOnly),
+                    (&client_domain, PeerAccess::ReadWrite),
                 )
                 .await;
                 let exposed_memory = write_only_server_qp
-                    .expose_for_write(server.pool().try_lease(4096).unwrap())
+                    .expose_for_write(server_domain.pool().try_lease(4096).unwrap())
                     .unwrap();
                 let other_exposed_memory = other_server_qp
-                    .expose_for_write(server.pool().try_lease(4096).unwrap())
+                    .expose_for_write(server_domain.pool().try_lease(4096).unwrap())
                     .unwrap();
                 let RemoteAddress { address, key } = exposed_memory.remote_address();
-                let invalid_address = match case_index {
+                let invalid_remote_address = match case_index {
                     0 => RemoteAddress {
                         address: address + 1,
                         key,
@@ -257,20 +267,20 @@ mod verbs {
                         key: rand::random::<u32>(),
                     },
                 };
-                if invalid_address == exposed_memory.remote_address() {
+                if invalid_remote_address == exposed_memory.remote_address() {
                     continue;
                 }
                 let result = write_and_wait(
                     &client_qp,
-                    frozen_buffer(&client, &data),
-                    invalid_address,
+                    frozen_buffer(&client_domain, &data),
+                    invalid_remote_address,
                     None,
                 )
                 .await;
                 assert_eq!(
                     result,
                     Err(OperationError::RemoteAccess),
-                    "{case_index}: {invalid_address:?}"
+                    "{case_index}: {invalid_remote_address:?}"
                 );
                 assert!(
                     exposed_memory
@@ -285,15 +295,20 @@ mod verbs {
             }
             // Write access does not imply read access, and `PeerAccess::None` allows neither.
             let (write_only_server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::WriteOnly),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::WriteOnly),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
             let exposed_memory = write_only_server_qp
-                .expose_for_write(server.pool().try_lease(4096).unwrap())
+                .expose_for_write(server_domain.pool().try_lease(4096).unwrap())
                 .unwrap();
-            let result =
-                read_and_wait(&client_qp, &client, 4096, exposed_memory.remote_address()).await;
+            let result = read_and_wait(
+                &client_qp,
+                &client_domain,
+                4096,
+                exposed_memory.remote_address(),
+            )
+            .await;
             // A write-only queue pair may reject the READ before checking the key, in which case
             // the error is `RemoteOperation`.
             let is_rejected = matches!(
@@ -303,17 +318,17 @@ mod verbs {
             assert!(is_rejected, "{result:?}");
             drop(exposed_memory);
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::None),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::None),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
             let exposed_memory = server_qp
-                .expose_for_write(server.pool().try_lease(4096).unwrap())
+                .expose_for_write(server_domain.pool().try_lease(4096).unwrap())
                 .unwrap();
             assert!(
                 write_and_wait(
                     &client_qp,
-                    frozen_buffer(&client, &data),
+                    frozen_buffer(&client_domain, &data),
                     exposed_memory.remote_address(),
                     None
                 )
@@ -321,7 +336,7 @@ mod verbs {
                 .is_err()
             );
             drop(exposed_memory);
-            wait_until_all_buffers_are_released([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server_domain, &client_domain]).await;
         })
         .await;
     }
@@ -330,17 +345,21 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn buffers_are_held_until_their_operation_completes_or_fails() {
         with_step_timeout(async {
-            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_domain, client_domain) =
+                (open_foreign_domain("server"), open_foreign_domain("client"));
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::None),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::None),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
             let exposed_memory = client_qp
-                .expose_for_read(frozen_buffer(&client, &pseudorandom_bytes(1, 1 << 20)))
+                .expose_for_read(frozen_buffer(
+                    &client_domain,
+                    &pseudorandom_bytes(1, 1 << 20),
+                ))
                 .unwrap();
             // Drop the completion without waiting for it.
-            let read_buffer = server.pool().try_lease(1 << 20).unwrap();
+            let read_buffer = server_domain.pool().try_lease(1 << 20).unwrap();
             drop(
                 server_qp
                     .post_read(read_buffer, 1 << 20, exposed_memory.remote_address())
@@ -348,7 +367,7 @@ mod verbs {
                     .unwrap(),
             );
             wait_until("the READ completes and releases its buffer", || {
-                server.pool().free_bytes() == POOL_BYTES
+                server_domain.pool().free_bytes() == POOL_BYTES
             })
             .await;
             assert!(!server_qp.is_broken());
@@ -356,7 +375,7 @@ mod verbs {
             let remote_address = exposed_memory.remote_address();
             drop(exposed_memory);
             client_qp.close();
-            let read_result = read_and_wait(&server_qp, &server, 4096, remote_address).await;
+            let read_result = read_and_wait(&server_qp, &server_domain, 4096, remote_address).await;
             assert!(
                 matches!(
                     read_result,
@@ -366,43 +385,45 @@ mod verbs {
             );
             assert!(server_qp.is_broken());
             assert_eq!(
-                read_and_wait(&server_qp, &server, 1, remote_address).await,
+                read_and_wait(&server_qp, &server_domain, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
             assert!(server_qp.next_immediate().await.is_err() && server_qp.post_receive().is_err());
             // Each of the invalid calls below is rejected locally, before anything is posted.
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::None),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::None),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
             assert!(matches!(
                 server_qp.connect(client_qp.local_address()).await,
                 Err(ForeignError::State)
             ));
-            let buffer_from_client_pool = client.pool().try_lease(10).unwrap();
+            let buffer_from_client_pool = client_domain.pool().try_lease(10).unwrap();
             assert!(matches!(
                 server_qp.expose_for_write(buffer_from_client_pool),
                 Err(ForeignError::OtherDomain)
             ));
-            let adopted_buffer = server.pool().adopt_bytes(Box::from([0_u8; 10]));
+            let adopted_buffer = server_domain.pool().adopt_bytes(Box::from([0_u8; 10]));
             assert!(matches!(
                 server_qp.expose_for_write(adopted_buffer),
                 Err(ForeignError::OtherDomain)
             ));
-            let short_buffer = server.pool().try_lease(10).unwrap();
+            let short_buffer = server_domain.pool().try_lease(10).unwrap();
             let result = server_qp
                 .post_read(short_buffer, 11, remote_address)
                 .await
                 .map(drop);
             assert_eq!(result, Err(OperationError::LocalProtection));
-            let unconnected_qp = server.create_queue_pair(PeerAccess::None, None).unwrap();
+            let unconnected_qp = server_domain
+                .create_queue_pair(PeerAccess::None, None)
+                .unwrap();
             assert_eq!(
-                read_and_wait(&unconnected_qp, &server, 1, remote_address).await,
+                read_and_wait(&unconnected_qp, &server_domain, 1, remote_address).await,
                 Err(OperationError::Flushed)
             );
             drop((server_qp, client_qp, unconnected_qp));
-            wait_until_all_buffers_are_released([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server_domain, &client_domain]).await;
         })
         .await;
     }
@@ -413,16 +434,17 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn cancelling_a_write_during_posting_closes_the_queue_pair() {
         with_step_timeout(async {
-            let (server, client) = (open_foreign_domain("server"), open_foreign_domain("client"));
+            let (server_domain, client_domain) =
+                (open_foreign_domain("server"), open_foreign_domain("client"));
             let (server_qp, client_qp) = connect_queue_pairs(
-                (&server, PeerAccess::None),
-                (&client, PeerAccess::ReadWrite),
+                (&server_domain, PeerAccess::None),
+                (&client_domain, PeerAccess::ReadWrite),
             )
             .await;
             let exposed_memory = client_qp
-                .expose_for_write(client.pool().try_lease(1 << 20).unwrap())
+                .expose_for_write(client_domain.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
-            let source = frozen_buffer(&server, &pseudorandom_bytes(1, 1 << 20));
+            let source = frozen_buffer(&server_domain, &pseudorandom_bytes(1, 1 << 20));
             let mut post_future =
                 Box::pin(server_qp.post_write(source, exposed_memory.remote_address(), None));
             let is_post_in_progress =
@@ -432,7 +454,7 @@ mod verbs {
             drop(post_future);
             assert!(server_qp.is_broken());
             drop((exposed_memory, server_qp, client_qp));
-            wait_until_all_buffers_are_released([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server_domain, &client_domain]).await;
         })
         .await;
     }

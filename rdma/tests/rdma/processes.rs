@@ -120,10 +120,10 @@ fn peer() {
     });
 }
 
-fn encode_remote_range(remote: Remote) -> Bytes {
-    let mut bytes = remote.address.to_le_bytes().to_vec();
-    bytes.extend_from_slice(&remote.key.to_le_bytes());
-    bytes.extend_from_slice(&remote.bytes.to_le_bytes());
+fn encode_remote_range(remote_range: Remote) -> Bytes {
+    let mut bytes = remote_range.address.to_le_bytes().to_vec();
+    bytes.extend_from_slice(&remote_range.key.to_le_bytes());
+    bytes.extend_from_slice(&remote_range.bytes.to_le_bytes());
     bytes.into()
 }
 
@@ -241,13 +241,13 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
         "the peer's death was detected only after {:?}",
         killed_at.elapsed()
     );
-    let reason = connection.error().unwrap();
+    let connection_error = connection.error().unwrap();
     assert!(
-        reason == ConnectionError::PeerGone
-            || Some(reason) == verbs_only_error.map(ConnectionError::Operation),
-        "{reason:?}"
+        connection_error == ConnectionError::PeerGone
+            || Some(connection_error) == verbs_only_error.map(ConnectionError::Operation),
+        "{connection_error:?}"
     );
-    assert_eq!(connection.recv().await, Err(reason));
+    assert_eq!(connection.recv().await, Err(connection_error));
     parent.peer_process.wait().unwrap();
     parent.wait_for_memory_release().await;
     assert!(
@@ -358,7 +358,7 @@ async fn verbs_write_to_a_paused_peer_succeeds_but_sends_fail() {
 }
 
 async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
-    let count_open_files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+    let count_open_fds = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let count_mappings = || {
         std::fs::read_to_string("/proc/self/maps")
             .unwrap()
@@ -367,7 +367,7 @@ async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
     };
     let mut fabric = common::TestFabric::new(provider).await;
     drop(fabric.connect().await);
-    let baseline_open_files = count_open_files();
+    let baseline_fd_count = count_open_fds();
     for _ in 0..scaled_repeat_count(1000) {
         let (client, server) = fabric.connect().await;
         client.send(Bytes::from_static(b"hello")).await.unwrap();
@@ -376,7 +376,7 @@ async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
     // The margin of 100 allows for connections that are still closing, and for those of other
     // tests.
     wait_until("the connections' file descriptors are closed", || {
-        count_open_files() < baseline_open_files + 100
+        count_open_fds() < baseline_fd_count + 100
     })
     .await;
     wait_until("the connections' shared memory is unmapped", || {

@@ -50,18 +50,18 @@ impl RecordingProxy {
             captured_bytes.len() > payload.len(),
             "the payload should have passed through the recording proxy"
         );
-        let chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
+        let payload_chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
         // Filter by the first 3 bytes of each 8-byte window of the capture, so that most windows
         // need no hash lookup.
         let prefix_index =
             |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut is_payload_prefix = vec![false; 1 << 24];
-        chunks
+        payload_chunks
             .iter()
             .for_each(|chunk| is_payload_prefix[prefix_index(chunk)] = true);
-        let leaked_windows = captured_bytes
-            .windows(8)
-            .filter(|window| is_payload_prefix[prefix_index(window)] && chunks.contains(window));
+        let leaked_windows = captured_bytes.windows(8).filter(|window| {
+            is_payload_prefix[prefix_index(window)] && payload_chunks.contains(window)
+        });
         leaked_windows.collect::<HashSet<_>>().len()
     }
 }

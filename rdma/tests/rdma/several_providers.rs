@@ -25,9 +25,16 @@ fn open_domain(providers: &[Provider], cluster_key: &ClusterKey) -> Domain {
 }
 
 /// Returns the client's end and the server's end of a new connection.
-async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Connection, Connection) {
+async fn connect_domains(
+    client_domain: &Domain,
+    server_domain: &Domain,
+    provider: Provider,
+) -> (Connection, Connection) {
     let dir = tempfile::tempdir().unwrap();
-    let mut listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
+    let mut listener = server_domain
+        .listen(&endpoint(provider, &dir))
+        .await
+        .unwrap();
     let server_endpoint = listener.local_endpoint();
     let accept_future = async {
         let connect_request = listener.accept().await.unwrap();
@@ -35,7 +42,7 @@ async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Conne
         connect_request.accept(Vec::new()).await.unwrap()
     };
     let (client_end, server_end) = tokio::join!(
-        client.connect(&server_endpoint, ConnectOptions::default()),
+        client_domain.connect(&server_endpoint, ConnectOptions::default()),
         accept_future
     );
     (client_end.unwrap(), server_end)
@@ -62,22 +69,26 @@ mod verbs {
 async fn assert_providers_share_one_pool(providers: &[Provider]) {
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (client, server) = (
+        let (client_domain, server_domain) = (
             open_domain(providers, &cluster_key),
             open_domain(providers, &cluster_key),
         );
-        let initial_free_bytes = (client.pool().free_bytes(), server.pool().free_bytes());
+        let initial_free_bytes = (
+            client_domain.pool().free_bytes(),
+            server_domain.pool().free_bytes(),
+        );
         let data = pseudorandom_bytes(7, 100_000);
-        let source = frozen_buffer(&client, &data);
-        let mut connections = Vec::new();
+        let source = frozen_buffer(&client_domain, &data);
+        let mut connection_pairs = Vec::new();
         for provider in providers.iter().copied() {
-            let (client_end, server_end) = connect(&client, &server, provider).await;
+            let (client_end, server_end) =
+                connect_domains(&client_domain, &server_domain, provider).await;
             assert_eq!(
                 (client_end.provider(), server_end.provider()),
                 (provider, provider)
             );
             let grant = server_end.grant_write(
-                server.pool().lease(data.len()).await.unwrap(),
+                server_domain.pool().lease(data.len()).await.unwrap(),
                 0..data.len(),
                 LONG_GRANT_TTL,
             );
@@ -88,29 +99,32 @@ async fn assert_providers_share_one_pool(providers: &[Provider]) {
                 .unwrap();
             server_end.recv().await.unwrap();
             assert_eq!(&grant.seal().await[..], &data[..]);
-            connections.push((client_end, server_end));
+            connection_pairs.push((client_end, server_end));
         }
         // A grant lets the peer access a buffer. It is valid only on the connection that issued it,
         // even if another connection uses the same pool.
-        let [(_, shm_server_end), (tcp_client_end, _), ..] = &connections[..] else {
+        let [(_, shm_server_end), (tcp_client_end, _), ..] = &connection_pairs[..] else {
             panic!("expected at least two connections")
         };
         let grant = shm_server_end
             .grant_write(
-                server.pool().lease(4096).await.unwrap(),
+                server_domain.pool().lease(4096).await.unwrap(),
                 0..4096,
                 LONG_GRANT_TTL,
             )
             .unwrap();
         assert!(
             tcp_client_end
-                .write(frozen_buffer(&client, &[1; 8]), grant.remote(), None)
+                .write(frozen_buffer(&client_domain, &[1; 8]), grant.remote(), None)
                 .await
                 .is_err()
         );
-        drop((source, grant, connections));
+        drop((source, grant, connection_pairs));
         common::wait_until("all memory returns to the pools", || {
-            (client.pool().free_bytes(), server.pool().free_bytes()) == initial_free_bytes
+            (
+                client_domain.pool().free_bytes(),
+                server_domain.pool().free_bytes(),
+            ) == initial_free_bytes
         })
         .await;
     })
@@ -132,7 +146,7 @@ async fn disabled_provider_is_rejected() {
                 && !tcp_only_domain.supports(Provider::Shm)
         );
         assert_eq!(multi_provider_domain.providers(), SHM_AND_TCP);
-        connect(&tcp_only_domain, &multi_provider_domain, Provider::Tcp).await;
+        connect_domains(&tcp_only_domain, &multi_provider_domain, Provider::Tcp).await;
         let dir = tempfile::tempdir().unwrap();
         let shm_endpoint = endpoint(Provider::Shm, &dir);
         let _listener = multi_provider_domain.listen(&shm_endpoint).await.unwrap();
@@ -168,21 +182,21 @@ async fn disabled_provider_is_rejected() {
 async fn peers_rotate_over_endpoints_of_one_provider() {
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (client, server) = (
+        let (client_domain, server_domain) = (
             open_domain(&SHM_AND_TCP, &cluster_key),
             open_domain(&SHM_AND_TCP, &cluster_key),
         );
         let dir = tempfile::tempdir().unwrap();
         let shm_endpoint = |name: &str| Endpoint::Shm(dir.path().join(name));
         let tcp_endpoint = |address: &str| format!("tcp:{address}:0").parse::<Endpoint>().unwrap();
-        let endpoints = [
+        let listen_endpoints = [
             shm_endpoint("a"),
             shm_endpoint("b"),
             tcp_endpoint("127.0.0.2"),
             tcp_endpoint("127.0.0.3"),
         ]
         .map(ListenEndpoint::from);
-        let mut listeners = server.listen_all(&endpoints).await.unwrap();
+        let mut listeners = server_domain.listen_all(&listen_endpoints).await.unwrap();
         let bound_endpoints: Vec<Endpoint> =
             listeners.iter().map(Listener::local_endpoint).collect();
         let advertised_endpoints: Vec<String> = bound_endpoints
@@ -191,11 +205,11 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
             .collect();
         let [shm_a, shm_b, tcp_a, tcp_b] = [0, 1, 2, 3].map(|index| bound_endpoints[index].clone());
         assert_eq!(
-            client.candidate_endpoints(&advertised_endpoints, 8),
+            client_domain.candidate_endpoints(&advertised_endpoints, 8),
             [&shm_a, &shm_b, &tcp_a, &tcp_b].map(Clone::clone)
         );
         assert_eq!(
-            client.candidate_endpoints(&advertised_endpoints, 9),
+            client_domain.candidate_endpoints(&advertised_endpoints, 9),
             [&shm_b, &shm_a, &tcp_b, &tcp_a].map(Clone::clone)
         );
         let tcp_only_domain = open_domain(&[Provider::Tcp], &cluster_key);
@@ -207,13 +221,13 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
             let mut listener = listeners.remove(index);
             let accept_future = async { listener.accept().await.unwrap().accept(Vec::new()).await };
             let (client_end, server_end) = tokio::join!(
-                client.connect(&bound_endpoints[index], ConnectOptions::default()),
+                client_domain.connect(&bound_endpoints[index], ConnectOptions::default()),
                 accept_future
             );
             let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
             drop(listener);
             assert!(
-                client
+                client_domain
                     .connect(&bound_endpoints[index], ConnectOptions::default())
                     .await
                     .is_err(),
@@ -236,11 +250,11 @@ async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     with_step_timeout(async {
         let cluster_key = ClusterKey::generate();
-        let (client, server) = (
+        let (client_domain, server_domain) = (
             open_domain(&SHM_AND_TCP, &cluster_key),
             open_domain(&SHM_AND_TCP, &cluster_key),
         );
-        let mut listener = server
+        let mut listener = server_domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
             .unwrap();
@@ -254,7 +268,7 @@ async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
         }
         let accept_future = async { listener.accept().await.unwrap().accept(Vec::new()).await };
         let (client_end, server_end) = tokio::join!(
-            client.connect(&server_endpoint, ConnectOptions::default()),
+            client_domain.connect(&server_endpoint, ConnectOptions::default()),
             accept_future
         );
         assert!(client_end.is_ok() && server_end.is_ok());

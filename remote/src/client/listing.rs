@@ -7,7 +7,9 @@ use tenfour_ops::dates::parse_iso_date;
 use tenfour_ops::listing::IMPORT_HEADER;
 use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ETag;
-use tenfour_types::xml::{element_text, elements, elements_with_any_name, has_complete_root};
+use tenfour_types::xml::{
+    element_contents, element_text, elements_with_any_name, has_complete_root,
+};
 
 /// A request for one page of a listing.
 #[derive(Clone, Debug, Default)]
@@ -17,7 +19,7 @@ pub struct ListQuery {
     pub prefix: String,
     pub delimiter: Option<String>,
     /// The listing starts after this key, and skips all of the key's versions.
-    pub after: Option<String>,
+    pub start_after: Option<String>,
     /// The previous page's [`Listing::continuation_params`]. If it is not empty, `after` is ignored.
     pub continuation_params: Vec<(&'static str, String)>,
     pub limit: u32,
@@ -29,10 +31,10 @@ pub struct ListQuery {
 
 /// One page of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Listing {
+pub struct ListingPage {
     /// Sorted by key, with each key's newest version first.
     pub versions: Vec<ListedVersion>,
-    pub prefixes: Vec<String>,
+    pub common_prefixes: Vec<String>,
     /// The query parameters that request the next page; empty on the last page.
     pub continuation_params: Vec<(&'static str, String)>,
 }
@@ -43,7 +45,7 @@ pub struct ListedVersion {
     /// The string `null` if the listing does not include versions.
     pub version_id: String,
     pub is_latest: bool,
-    pub is_marker: bool,
+    pub is_delete_marker: bool,
     pub size: u64,
     /// `None` for a delete marker, and for an ETag that is not in S3's usual format.
     pub etag: Option<ETag>,
@@ -53,7 +55,7 @@ pub struct ListedVersion {
 
 impl RemoteClient {
     /// Lists one page, with ListObjectVersions or ListObjectsV2.
-    pub async fn list(&self, bucket: &str, query: &ListQuery) -> Result<Listing, RemoteError> {
+    pub async fn list(&self, bucket: &str, query: &ListQuery) -> Result<ListingPage, RemoteError> {
         let (operation_parameter, operation_value, start_parameter) = match query.with_versions {
             true => ("versions", "", "key-marker"),
             false => ("list-type", "2", "start-after"),
@@ -68,7 +70,7 @@ impl RemoteClient {
             .optional_query(
                 start_parameter,
                 query
-                    .after
+                    .start_after
                     .as_deref()
                     .filter(|_| query.continuation_params.is_empty()),
             );
@@ -78,10 +80,13 @@ impl RemoteClient {
         for (name, value) in &query.continuation_params {
             request = request.query(name, value);
         }
-        let listing = parse_listing(&request.send().await?.text().await?, query.with_versions)
-            .ok_or_else(|| {
-                invalid_response("the XML of the bucket listing is malformed or incomplete")
-            })?;
+        let listing = parse_listing(
+            &request.send().await?.read_text().await?,
+            query.with_versions,
+        )
+        .ok_or_else(|| {
+            invalid_response("the XML of the bucket listing is malformed or incomplete")
+        })?;
         if !listing.continuation_params.is_empty()
             && listing.continuation_params == query.continuation_params
         {
@@ -93,7 +98,7 @@ impl RemoteClient {
     }
 }
 
-fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
+fn parse_listing(xml: &str, with_versions: bool) -> Option<ListingPage> {
     let root_element = if with_versions {
         "ListVersionsResult"
     } else {
@@ -103,24 +108,24 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
         return None;
     }
     let is_url_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
-    let decode_key = |entry: &str, element_name: &str| {
-        let text = element_text(entry, element_name)?;
+    let decode_key = |entry_xml: &str, element_name: &str| {
+        let text = element_text(entry_xml, element_name)?;
         if is_url_encoded {
             percent_decode(&text, true)
         } else {
             Some(text)
         }
     };
-    let parse_version = |(element_name, entry): (&str, &str)| {
-        let child_text = |element_name: &str| element_text(entry, element_name);
+    let parse_version = |(element_name, entry_xml): (&str, &str)| {
+        let child_text = |child_name: &str| element_text(entry_xml, child_name);
         let is_delete_marker = element_name == "DeleteMarker";
         Some(ListedVersion {
-            key: decode_key(entry, "Key")?,
+            key: decode_key(entry_xml, "Key")?,
             version_id: child_text("VersionId")
                 .filter(|id| !id.is_empty())
                 .unwrap_or_else(|| "null".to_owned()),
             is_latest: child_text("IsLatest").is_none_or(|flag| flag == "true"),
-            is_marker: is_delete_marker,
+            is_delete_marker,
             size: if is_delete_marker {
                 0
             } else {
@@ -142,7 +147,8 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
             .cmp(&b.key)
             .then(newest_first_rank(a).cmp(&newest_first_rank(b)))
     });
-    let common_prefixes = elements(xml, "CommonPrefixes").map(|entry| decode_key(entry, "Prefix"));
+    let common_prefixes =
+        element_contents(xml, "CommonPrefixes").map(|entry| decode_key(entry, "Prefix"));
     let mut continuation_params = Vec::new();
     match element_text(xml, "IsTruncated")?.as_str() {
         "false" => {}
@@ -157,9 +163,9 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
             element_text(xml, "NextContinuationToken")?,
         )),
     }
-    Some(Listing {
+    Some(ListingPage {
         versions,
-        prefixes: common_prefixes.collect::<Option<_>>()?,
+        common_prefixes: common_prefixes.collect::<Option<_>>()?,
         continuation_params,
     })
 }
@@ -178,12 +184,12 @@ mod tests {
     #[test]
     fn delete_markers_sort_among_versions() {
         let listing = parse_listing(VERSIONS_PAGE_XML, true).unwrap();
-        let history: Vec<_> = listing
+        let keys_and_marker_flags: Vec<_> = listing
             .versions
             .iter()
-            .map(|version| (version.key.as_str(), version.is_marker))
+            .map(|version| (version.key.as_str(), version.is_delete_marker))
             .collect();
-        assert_eq!(history, [("a b+", true), ("a b+", false)]);
+        assert_eq!(keys_and_marker_flags, [("a b+", true), ("a b+", false)]);
         assert_eq!(
             listing.continuation_params,
             [

@@ -7,7 +7,7 @@ use tenfour_ops::attributes::{self, STORAGE_CLASS_HEADER};
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::{checksum, encoded_words};
-use tenfour_types::xml::{element_text, elements, has_complete_root};
+use tenfour_types::xml::{element_contents, element_text, has_complete_root};
 use tenfour_types::{Attributes, Checksum, ChecksumKind, ETag, Headers};
 
 /// An object's metadata, parsed from the headers of a GET or HEAD response.
@@ -56,7 +56,7 @@ impl ObjectHead {
         attributes::parse_attributes(&headers)
             .map_err(|error| invalid_response(error.message()))?;
         let (headers, attributes) = attributes::split_attributes(headers);
-        let checksums = checksum::KINDS
+        let checksums = checksum::ALL_KINDS
             .into_iter()
             .filter_map(|kind| parse_checksum(kind, response.header(checksum::header(kind))?));
         Ok(Self {
@@ -76,12 +76,12 @@ impl ObjectHead {
 
 /// Parses the value of a checksum header, which is in base64. A composite (multipart) checksum also
 /// has the suffix `-` and the part count.
-fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
-    let (encoded_value, part_count) = match text.split_once('-') {
+fn parse_checksum(kind: ChecksumKind, header_value: &str) -> Option<Checksum> {
+    let (encoded_value, part_count) = match header_value.split_once('-') {
         Some((encoded_value, part_count_text)) => {
             (encoded_value, Some(part_count_text.parse().ok()?))
         }
-        None => (text, None),
+        None => (header_value, None),
     };
     let value = BASE64.decode(encoded_value).ok()?;
     (value.len() == kind.bytes()).then_some(Checksum {
@@ -103,7 +103,7 @@ impl RemoteClient {
             .request(Method::GET, bucket, key)
             .query("tagging", "")
             .optional_query("versionId", version_id);
-        let xml = request.send().await?.text().await?;
+        let xml = request.send().await?.read_text().await?;
         if !has_complete_root(&xml, "Tagging") {
             return Err(invalid_response(
                 "the XML of the GetObjectTagging response is malformed or incomplete",
@@ -114,6 +114,6 @@ impl RemoteClient {
                 .map(|name| element_text(tag, name).unwrap_or_default())
                 .into()
         };
-        Ok(elements(&xml, "Tag").map(parse_tag).collect())
+        Ok(element_contents(&xml, "Tag").map(parse_tag).collect())
     }
 }

@@ -16,18 +16,23 @@ impl Import {
     pub(super) async fn update_attributes(
         &self,
         key: &ObjectKey,
-        version: SourceVersion,
+        source_version: SourceVersion,
     ) -> Result<(), ImportError> {
-        let local_attributes = match self.find_local_version(key, version.id.to_ref()).await? {
-            Some(view) if view.attributes.id.foreign_id.is_some() => view.attributes,
+        let local_attributes = match self
+            .find_local_version(key, source_version.id.to_ref())
+            .await?
+        {
+            Some(local_version) if local_version.attributes.id.foreign_id.is_some() => {
+                local_version.attributes
+            }
             _ => return Ok(()),
         };
-        let client = self.client().await?;
+        let client = self.source_client().await?;
         let source_object = SourceObject {
             import: self,
             client: &client,
             key,
-            version,
+            version: source_version,
         };
         let head = source_object.fetch_head_and_tags().await?;
         if first_differing_attribute(&head.attributes, &local_attributes).is_none() {
@@ -37,7 +42,7 @@ impl Import {
         let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::ChangeAttributes {
             bucket: bucket.id,
             key: key.clone(),
-            version: Some(version.id.to_ref()),
+            version: Some(source_version.id.to_ref()),
             change: AttributeChange::Imported {
                 tags: head.attributes.tags.clone(),
                 retention: head.attributes.retention,
@@ -55,8 +60,8 @@ impl Import {
 /// Compares legal hold, retention and tags, in that order, and returns the name of the first that
 /// differs.
 pub(super) fn first_differing_attribute(
-    source: &Attributes,
-    local: &Attributes,
+    source_attributes: &Attributes,
+    local_attributes: &Attributes,
 ) -> Option<&'static str> {
     // Some stores keep only whole seconds.
     let retention_in_seconds = |attributes: &Attributes| {
@@ -64,11 +69,14 @@ pub(super) fn first_differing_attribute(
             .retention
             .map(|retention| (retention.mode, retention.until_ms / 1000))
     };
-    let has_same_tags = source.tags.len() == local.tags.len()
-        && source.tags.iter().all(|tag| local.tags.contains(tag));
-    if source.legal_hold != local.legal_hold {
+    let has_same_tags = source_attributes.tags.len() == local_attributes.tags.len()
+        && source_attributes
+            .tags
+            .iter()
+            .all(|tag| local_attributes.tags.contains(tag));
+    if source_attributes.legal_hold != local_attributes.legal_hold {
         Some("legal hold")
-    } else if retention_in_seconds(source) != retention_in_seconds(local) {
+    } else if retention_in_seconds(source_attributes) != retention_in_seconds(local_attributes) {
         Some("retention")
     } else {
         (!has_same_tags).then_some("tags")
@@ -82,8 +90,10 @@ mod tests {
 
     #[test]
     fn attributes_are_compared_regardless_of_tag_order_and_milliseconds() {
-        let attributes = |names: [&str; 2], until_ms, legal_hold| Attributes {
-            tags: names.map(|name| (name.to_owned(), String::new())).to_vec(),
+        let make_attributes = |tag_keys: [&str; 2], until_ms, legal_hold| Attributes {
+            tags: tag_keys
+                .map(|name| (name.to_owned(), String::new()))
+                .to_vec(),
             retention: Some(Retention {
                 mode: RetentionMode::Compliance,
                 until_ms,
@@ -91,14 +101,17 @@ mod tests {
             legal_hold,
             ..Attributes::default()
         };
-        let local = attributes(["a", "b"], 1000, false);
-        for (source, expected) in [
-            (attributes(["b", "a"], 1999, false), None),
-            (attributes(["a", "c"], 1000, false), Some("tags")),
-            (attributes(["a", "b"], 2000, false), Some("retention")),
-            (attributes(["a", "b"], 1000, true), Some("legal hold")),
+        let local_attributes = make_attributes(["a", "b"], 1000, false);
+        for (source_attributes, expected) in [
+            (make_attributes(["b", "a"], 1999, false), None),
+            (make_attributes(["a", "c"], 1000, false), Some("tags")),
+            (make_attributes(["a", "b"], 2000, false), Some("retention")),
+            (make_attributes(["a", "b"], 1000, true), Some("legal hold")),
         ] {
-            assert_eq!(first_differing_attribute(&source, &local), expected);
+            assert_eq!(
+                first_differing_attribute(&source_attributes, &local_attributes),
+                expected
+            );
         }
     }
 }

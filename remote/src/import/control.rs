@@ -8,7 +8,7 @@
 //! exists. Deletions leave tombstones while `TOMBSTONES_DOCUMENT` exists.
 
 use super::copy::JOB_HEADER;
-use super::{CleanupAccess, Import};
+use super::{CleanupAuthorizer, Import};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{
@@ -46,13 +46,10 @@ impl UploadSelection {
 
 async fn load_progress(
     metadata: &Metadata,
-    bucket_id: BucketId,
+    bucket: BucketId,
 ) -> Result<Option<ImportProgress>, OpError> {
     match metadata
-        .query(
-            IMPORT_PROGRESS_GROUP,
-            IndexQuery::ImportProgress { bucket: bucket_id },
-        )
+        .query(IMPORT_PROGRESS_GROUP, IndexQuery::ImportProgress { bucket })
         .await?
         .response
     {
@@ -63,7 +60,7 @@ async fn load_progress(
 
 pub(super) async fn record_progress(
     metadata: &Metadata,
-    bucket_id: BucketId,
+    bucket: BucketId,
     progress: ImportProgress,
 ) -> Result<(), OpError> {
     let progress = Box::new(ImportProgress {
@@ -71,10 +68,7 @@ pub(super) async fn record_progress(
         ..progress
     });
     let envelope = envelope_without_lease(
-        IndexCommand::RecordImportProgress {
-            bucket: bucket_id,
-            progress,
-        },
+        IndexCommand::RecordImportProgress { bucket, progress },
         ConfigVersion(u64::MAX),
     );
     metadata.commit(IMPORT_PROGRESS_GROUP, envelope).await??;
@@ -90,26 +84,23 @@ fn envelope_without_lease(
             lease: LeaseId(0),
             sequence: 0,
         },
-        config: config_version,
+        config_version,
         command,
     }
 }
 
 async fn set_bucket_document(
     backend: &dyn Backend,
-    bucket_id: BucketId,
-    name: &str,
-    text: Option<String>,
+    bucket: BucketId,
+    document_name: &str,
+    document_text: Option<String>,
 ) -> Result<(), OpError> {
     let change = BucketChange::Document {
-        name: name.to_owned(),
-        text,
+        name: document_name.to_owned(),
+        text: document_text,
     };
     backend
-        .commit_cluster_command(ClusterCommand::ChangeBucket {
-            bucket: bucket_id,
-            change,
-        })
+        .commit_cluster_command(ClusterCommand::ChangeBucket { bucket, change })
         .await
         .map(drop)
 }
@@ -127,23 +118,21 @@ pub async fn disable_tombstones(
 
 /// Removes a bucket's tombstones and import progress. Does nothing while the bucket's
 /// `TOMBSTONES_DOCUMENT` exists.
-pub async fn clear_tombstones(metadata: &Metadata, bucket_id: BucketId) -> Result<(), OpError> {
+pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(), OpError> {
     'attempts: for _ in 0..CLEAR_TOMBSTONES_ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         if config
-            .bucket_settings(bucket_id)
+            .bucket_settings(bucket)
             .documents
             .contains_key(TOMBSTONES_DOCUMENT)
         {
             return Ok(());
         }
-        for group in metadata.index_groups() {
+        for group_id in metadata.index_groups() {
             loop {
-                let envelope = envelope_without_lease(
-                    IndexCommand::ClearImport { bucket: bucket_id },
-                    config.version,
-                );
-                match metadata.commit(group, envelope).await? {
+                let envelope =
+                    envelope_without_lease(IndexCommand::ClearImport { bucket }, config.version);
+                match metadata.commit(group_id, envelope).await? {
                     Ok(IndexSuccess::Deleted { existed: true }) => {}
                     Ok(_) => break,
                     Err(IndexRejection::StaleConfig { .. }) => continue 'attempts,
@@ -184,15 +173,15 @@ impl Import {
     }
 
     /// Returns the progress of the current pass (one full scan of the source).
-    pub async fn progress(&self) -> Result<ImportProgress, OpError> {
-        let (progress, pass) = (
+    pub async fn current_pass_progress(&self) -> Result<ImportProgress, OpError> {
+        let (progress, pass_number) = (
             load_progress(&self.metadata, self.bucket.id).await?,
             self.settings.pass,
         );
         Ok(progress
-            .filter(|progress| progress.pass_number == pass)
+            .filter(|progress| progress.pass_number == pass_number)
             .unwrap_or_else(|| ImportProgress {
-                pass_number: pass,
+                pass_number,
                 ..ImportProgress::default()
             }))
     }
@@ -201,7 +190,7 @@ impl Import {
     /// uploads are not affected: only the import's uploads have an imported version id in their
     /// headers.
     pub(super) async fn abort_uploads(&self, selection: UploadSelection) -> Result<(), OpError> {
-        for group in self.metadata.index_groups() {
+        for group_id in self.metadata.index_groups() {
             let mut resume_after = None;
             loop {
                 let query = IndexQuery::Uploads {
@@ -211,7 +200,7 @@ impl Import {
                     limit: LIST_KEYS_MAX as u32,
                 };
                 let IndexResponse::Uploads(uploads) =
-                    self.metadata.query(group, query).await?.response
+                    self.metadata.query(group_id, query).await?.response
                 else {
                     return Err(OpError::unexpected_response("Uploads"));
                 };
@@ -219,8 +208,8 @@ impl Import {
                     break;
                 };
                 resume_after = Some((last_upload.key.clone(), Some(last_upload.upload)));
-                for view in &uploads {
-                    self.abort_if_imported(view, selection).await?;
+                for listed_upload in &uploads {
+                    self.abort_if_imported(listed_upload, selection).await?;
                 }
             }
         }
@@ -229,16 +218,17 @@ impl Import {
 
     async fn abort_if_imported(
         &self,
-        view: &UploadView,
+        listed_upload: &UploadView,
         selection: UploadSelection,
     ) -> Result<(), OpError> {
-        let age_ms = now_ms().saturating_sub(view.created_ms);
-        let key = ObjectKey::new(&view.key).map_err(|error| OpError::Invalid(error.to_string()))?;
+        let age_ms = now_ms().saturating_sub(listed_upload.created_ms);
+        let key = ObjectKey::new(&listed_upload.key)
+            .map_err(|error| OpError::InvalidRequest(error.to_string()))?;
         match upload::list_parts(
             &*self.backend,
-            &CleanupAccess(&self.bucket),
+            &CleanupAuthorizer(&self.bucket),
             &key,
-            view.upload,
+            listed_upload.upload,
             0,
             0,
         )
@@ -249,7 +239,7 @@ impl Import {
                     .is_some_and(|identity| identity.id.foreign_id.is_some())
                     && selection.includes_upload(&page.upload.headers, age_ms) =>
             {
-                self.abort_upload(&key, view.upload).await
+                self.abort_upload(&key, listed_upload.upload).await
             }
             Ok(_) | Err(OpError::NoSuchUpload) => Ok(()),
             Err(error) => Err(error),
@@ -264,10 +254,10 @@ mod tests {
     #[test]
     fn recent_uploads_of_on_demand_copies_are_not_abandoned() {
         let job_headers = Headers(vec![(JOB_HEADER.to_owned(), "1".to_owned())]);
-        let request_headers = Headers::default();
+        let on_demand_headers = Headers::default();
         assert!(UploadSelection::Abandoned.includes_upload(&job_headers, 0));
-        assert!(!UploadSelection::Abandoned.includes_upload(&request_headers, 60_000));
-        assert!(UploadSelection::Abandoned.includes_upload(&request_headers, ABANDONED_AFTER_MS));
-        assert!(UploadSelection::All.includes_upload(&request_headers, 0));
+        assert!(!UploadSelection::Abandoned.includes_upload(&on_demand_headers, 60_000));
+        assert!(UploadSelection::Abandoned.includes_upload(&on_demand_headers, ABANDONED_AFTER_MS));
+        assert!(UploadSelection::All.includes_upload(&on_demand_headers, 0));
     }
 }

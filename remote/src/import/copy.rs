@@ -11,7 +11,7 @@
 
 use super::history::SourceVersion;
 use super::pace::Pace;
-use super::{CleanupAccess, Import, ImportError};
+use super::{CleanupAuthorizer, Import, ImportError};
 use crate::client::{Method, ObjectHead, RemoteClient, RemoteError, Request, Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -21,12 +21,12 @@ use tenfour_ops::checksum::{self, ChecksumHasher, MultiChecksumHasher};
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::transfer::{
-    AuthorizedBucket, BodySummary, ComputedDigests, PutResult, Source, SourceError,
+    AuthorizedBucket, BodySummary, ComputedDigests, ObjectSource, PutResult, SourceError,
     WriteDestination, WriteError,
 };
 use tenfour_ops::{OpError, attributes, now_ms};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PARTS_MAX, PUT_BYTES_MAX};
-use tenfour_types::xml::{element_text, elements};
+use tenfour_types::xml::{element_contents, element_text};
 use tenfour_types::{
     Attributes, Body, Checksum, ChecksumKind, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId,
 };
@@ -46,7 +46,7 @@ pub(super) struct SourceObject<'a> {
 }
 
 impl SourceObject<'_> {
-    fn request_version_id(&self) -> Option<String> {
+    fn version_id_parameter(&self) -> Option<String> {
         self.import
             .settings
             .is_versioned
@@ -54,11 +54,11 @@ impl SourceObject<'_> {
     }
 
     /// Builds a GET or HEAD request that fails if the object has changed since it was listed.
-    pub(super) fn request(&self, method: Method) -> Request<'_> {
+    pub(super) fn conditional_request(&self, method: Method) -> Request<'_> {
         let request = self
             .client
             .request(method, &self.import.settings.bucket, self.key.as_str())
-            .optional_query("versionId", self.request_version_id().as_deref())
+            .optional_query("versionId", self.version_id_parameter().as_deref())
             .header("x-amz-checksum-mode", "ENABLED");
         match self.version.etag {
             Some(etag) => request.header("if-match", &format!("\"{etag}\"")),
@@ -68,7 +68,7 @@ impl SourceObject<'_> {
 
     /// Fetches the version's metadata and tags.
     pub(super) async fn fetch_head_and_tags(&self) -> Result<ObjectHead, RemoteError> {
-        let response = self.request(Method::HEAD).send().await?;
+        let response = self.conditional_request(Method::HEAD).send().await?;
         let mut head = ObjectHead::parse(&response)?;
         self.fetch_tags_after_head(&mut head).await?;
         Ok(head)
@@ -96,7 +96,7 @@ impl SourceObject<'_> {
     /// Fetches the object's tags into `head.attributes`, if `head.has_tags` is set.
     pub(super) async fn fetch_tags_if_any(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
-            let (bucket, version_id) = (&self.import.settings.bucket, self.request_version_id());
+            let (bucket, version_id) = (&self.import.settings.bucket, self.version_id_parameter());
             head.attributes.tags = self
                 .client
                 .get_tags(bucket, self.key.as_str(), version_id.as_deref())
@@ -109,7 +109,7 @@ impl SourceObject<'_> {
     /// imported, or if its key has a tombstone. A tombstone marks a key that was deleted locally.
     pub(super) async fn copy_to_local(&self, pace: &Pace) -> Result<(), ImportError> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
-            _ if self.version.is_marker => {
+            _ if self.version.is_delete_marker => {
                 self.version_identity()
                     .insert_delete_marker(&*self.import.backend, self.import, self.key)
                     .await?;
@@ -144,7 +144,7 @@ impl SourceObject<'_> {
             return Ok(part_count == 1);
         }
         let response = self
-            .request(Method::HEAD)
+            .conditional_request(Method::HEAD)
             .query("partNumber", "1")
             .send()
             .await?;
@@ -154,21 +154,22 @@ impl SourceObject<'_> {
     /// Calls GetObjectAttributes, and returns a `Range` header value for each part.
     async fn fetch_part_ranges(&self, part_count: u32) -> Result<Vec<String>, RemoteError> {
         let request = self
-            .request(Method::GET)
+            .conditional_request(Method::GET)
             .query("attributes", "")
             .header("x-amz-object-attributes", "ObjectParts")
             .header("x-amz-max-parts", &PARTS_MAX.to_string());
-        let xml = request.send().await?.text().await?;
-        let mut end = 0_u64;
-        let range_headers: Option<Vec<String>> = elements(&xml, "Part")
+        let xml = request.send().await?.read_text().await?;
+        let mut part_end = 0_u64;
+        let range_headers: Option<Vec<String>> = element_contents(&xml, "Part")
             .map(|part| {
-                let (start, size) = (end, element_text(part, "Size")?.parse::<u64>().ok()?);
-                end = start.checked_add(size)?;
-                Some(format!("bytes={start}-{}", end.checked_sub(1)?))
+                let (part_start, part_bytes) =
+                    (part_end, element_text(part, "Size")?.parse::<u64>().ok()?);
+                part_end = part_start.checked_add(part_bytes)?;
+                Some(format!("bytes={part_start}-{}", part_end.checked_sub(1)?))
             })
             .collect();
         range_headers
-            .filter(|range_headers| range_headers.len() == part_count as usize)
+            .filter(|headers| headers.len() == part_count as usize)
             .ok_or_else(|| {
                 RemoteError::InvalidResponse(
                     "the list of the object's parts is incomplete".to_owned(),
@@ -227,7 +228,7 @@ impl SourceObject<'_> {
             ));
         }
         let _permit = pace.reserve_memory(self.version.size).await;
-        let response = self.request(Method::GET).send().await?;
+        let response = self.conditional_request(Method::GET).send().await?;
         let mut head = ObjectHead::parse(&response)?;
         self.fetch_tags_if_any(&mut head).await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
@@ -260,7 +261,7 @@ impl SourceObject<'_> {
             .await;
         result.map_err(|error| {
             download
-                .error
+                .failure_cause
                 .take()
                 .unwrap_or_else(|| OpError::from(error).into())
         })
@@ -283,7 +284,7 @@ impl SourceObject<'_> {
                 .push((JOB_HEADER.to_owned(), "1".to_owned()));
         }
         let upload_id = Mutex::new(None);
-        let create_upload = |bucket: &AuthorizedBucket, command_id| {
+        let build_create_command = |bucket: &AuthorizedBucket, command_id| {
             *upload_id.lock() = Some(UploadId(command_id));
             IndexCommand::CreateUpload {
                 bucket: bucket.id,
@@ -295,7 +296,7 @@ impl SourceObject<'_> {
         };
         self.import
             .backend
-            .commit(self.import, self.key, &create_upload)
+            .commit(self.import, self.key, &build_create_command)
             .await?;
         let upload_id = upload_id
             .into_inner()
@@ -342,29 +343,31 @@ impl SourceObject<'_> {
             .reserve_memory(self.version.size / u64::from(part_count))
             .await;
         let request = match range_header {
-            Some(range_header) => self.request(Method::GET).header("range", range_header),
+            Some(range_header) => self
+                .conditional_request(Method::GET)
+                .header("range", range_header),
             None => self
-                .request(Method::GET)
+                .conditional_request(Method::GET)
                 .query("partNumber", &part_number.to_string()),
         };
         let response = request.send().await?;
         let part_bytes = content_length(&response)?;
         let destination = WriteDestination::Part {
             key: self.key.clone(),
-            upload: upload_id,
-            number: part_number,
+            upload_id,
+            part_number,
         };
         let mut download = Download::new(response, part_bytes, checksum_kinds, pace);
-        let result = self
+        let put_result = self
             .store_download(encryption, destination, &mut download)
             .await?;
         Ok((
             PartRef {
                 number: part_number,
-                version: result.version,
+                version: put_result.command_id,
                 bytes: part_bytes,
             },
-            result.summary,
+            put_result.summary,
         ))
     }
 
@@ -386,7 +389,7 @@ impl SourceObject<'_> {
                     "cannot verify the imported object: no checksum was computed for it".to_owned(),
                 )
             })?;
-            let response = self.request(Method::GET).send().await?;
+            let response = self.conditional_request(Method::GET).send().await?;
             compare_second_read(response, checksum, pace).await?;
         }
         Ok(BodySummary { etag, checksums })
@@ -421,9 +424,17 @@ impl SourceObject<'_> {
                 })
                 .collect();
             if checksum::is_combinable(kind) {
-                computed_checksums.extend(checksum::from_parts(kind, true, &part_checksums));
+                computed_checksums.extend(checksum::combine_part_checksums(
+                    kind,
+                    true,
+                    &part_checksums,
+                ));
             }
-            computed_checksums.extend(checksum::from_parts(kind, false, &part_checksums));
+            computed_checksums.extend(checksum::combine_part_checksums(
+                kind,
+                false,
+                &part_checksums,
+            ));
         }
         let computed_summary = BodySummary {
             etag,
@@ -435,7 +446,7 @@ impl SourceObject<'_> {
 
     async fn complete_upload(
         &self,
-        upload_id: UploadId,
+        upload: UploadId,
         parts: &[(PartRef, BodySummary)],
         object_summary: BodySummary,
         headers: Headers,
@@ -445,7 +456,7 @@ impl SourceObject<'_> {
         let (headers, attributes): (Headers, Attributes) = attributes::split_attributes(headers);
         let build_command = |bucket: &AuthorizedBucket, command_id| {
             let body = Body::Parts {
-                upload: upload_id,
+                upload,
                 parts: parts.iter().map(|(part, _)| *part).collect(),
             };
             let SourceVersion {
@@ -484,16 +495,16 @@ impl Import {
     pub(super) async fn abort_upload(
         &self,
         key: &ObjectKey,
-        upload_id: UploadId,
+        upload: UploadId,
     ) -> Result<(), OpError> {
         let build_abort_command = |bucket: &AuthorizedBucket, _| IndexCommand::AbortUpload {
             bucket: bucket.id,
             key: key.clone(),
-            upload: upload_id,
+            upload,
         };
         match self
             .backend
-            .commit(&CleanupAccess(&self.bucket), key, &build_abort_command)
+            .commit(&CleanupAuthorizer(&self.bucket), key, &build_abort_command)
             .await
         {
             Ok(_) | Err(OpError::NoSuchUpload) => Ok(()),
@@ -610,7 +621,7 @@ impl ExpectedDigests {
 struct Download<'a> {
     response: Response,
     size: u64,
-    chunk: Bytes,
+    unread_chunk: Bytes,
     hashers: Option<MultiChecksumHasher>,
     pace: &'a Pace,
     /// The source object, and the digests to check at the end of the body. It is `None` when
@@ -618,7 +629,7 @@ struct Download<'a> {
     verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
     /// The actual cause of a failed download. It is kept here because the PUT sees only
     /// `SourceError::Truncated`.
-    error: Option<ImportError>,
+    failure_cause: Option<ImportError>,
 }
 
 impl<'a> Download<'a> {
@@ -631,48 +642,50 @@ impl<'a> Download<'a> {
         Self {
             response,
             size,
-            chunk: Bytes::new(),
+            unread_chunk: Bytes::new(),
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             pace,
             verification: None,
-            error: None,
+            failure_cause: None,
         }
     }
 
     fn record_failure(&mut self, error: impl Into<ImportError>) -> SourceError {
-        self.error = Some(error.into());
+        self.failure_cause = Some(error.into());
         SourceError::Truncated
     }
 
     /// Receives the next chunk if the current one has been consumed. At the end of the body,
     /// `chunk` stays empty.
     async fn fill_chunk(&mut self) -> Result<(), SourceError> {
-        while self.chunk.is_empty() {
+        while self.unread_chunk.is_empty() {
             match self.response.next_chunk().await {
-                Ok(Some(chunk)) => self.chunk = chunk,
+                Ok(Some(chunk)) => self.unread_chunk = chunk,
                 Ok(None) => break,
                 Err(error) => return Err(self.record_failure(error)),
             }
-            self.pace.throttle_and_count(self.chunk.len()).await;
+            self.pace.throttle_and_count(self.unread_chunk.len()).await;
         }
         Ok(())
     }
 }
 
 #[async_trait::async_trait]
-impl Source for Download<'_> {
+impl ObjectSource for Download<'_> {
     fn size(&self) -> u64 {
         self.size
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
         self.fill_chunk().await?;
-        if self.chunk.is_empty() {
+        if self.unread_chunk.is_empty() {
             return Err(self.record_failure(RemoteError::InvalidResponse(
                 "the object is shorter than its size in the source's listing".to_owned(),
             )));
         }
-        let bytes = self.chunk.split_to(self.chunk.len().min(buffer.len()));
+        let bytes = self
+            .unread_chunk
+            .split_to(self.unread_chunk.len().min(buffer.len()));
         buffer[..bytes.len()].copy_from_slice(&bytes);
         if let Some(hashers) = &mut self.hashers {
             hashers.update(&bytes);
@@ -693,7 +706,7 @@ impl Source for Download<'_> {
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         // Reading to the end also returns the connection to the pool.
         self.fill_chunk().await?;
-        if !self.chunk.is_empty() {
+        if !self.unread_chunk.is_empty() {
             return Err(self.record_failure(RemoteError::InvalidResponse(
                 "the object is longer than its size in the source's listing".to_owned(),
             )));
@@ -731,8 +744,8 @@ mod tests {
             let (mut stream, _) = listener.accept().unwrap();
             let mut lines = BufReader::new(&stream).lines();
             while !lines.next().unwrap().unwrap().is_empty() {}
-            let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}", body.len());
-            let response = format!("{head}\r\n\r\n{body}");
+            let response_head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}", body.len());
+            let response = format!("{response_head}\r\n\r\n{body}");
             stream.write_all(response.as_bytes()).unwrap();
         });
         let endpoint = Endpoint::new(&url, "us-east-1", "key").unwrap();
@@ -756,23 +769,23 @@ mod tests {
 
     #[test]
     fn data_is_verified_against_source_checksums_or_etag() {
-        let etag = |byte, part_count| ETag {
+        let make_etag = |byte, part_count| ETag {
             md5: [byte; 16],
             parts: part_count,
         };
-        let crc = |byte| Checksum {
+        let make_crc32 = |byte| Checksum {
             kind: ChecksumKind::Crc32,
             value: vec![byte; 4],
             parts: None,
         };
         let (verified, unverified) = (Some(true), Some(false));
         for (source_etag, is_etag_md5, checksums, expected_outcome) in [
-            (etag(1, None), true, vec![], verified),
-            (etag(2, None), true, vec![], None),
-            (etag(2, None), false, vec![], unverified),
-            (etag(2, Some(3)), true, vec![], unverified),
-            (etag(2, None), true, vec![crc(1)], verified),
-            (etag(1, None), true, vec![crc(2)], None),
+            (make_etag(1, None), true, vec![], verified),
+            (make_etag(2, None), true, vec![], None),
+            (make_etag(2, None), false, vec![], unverified),
+            (make_etag(2, Some(3)), true, vec![], unverified),
+            (make_etag(2, None), true, vec![make_crc32(1)], verified),
+            (make_etag(1, None), true, vec![make_crc32(2)], None),
         ] {
             let expected_digests = ExpectedDigests {
                 etag: Some(source_etag),
@@ -780,9 +793,9 @@ mod tests {
                 checksums,
             };
             let outcome = expected_digests
-                .check_computed_digests(etag(1, None), vec![crc(1)])
+                .check_computed_digests(make_etag(1, None), vec![make_crc32(1)])
                 .ok()
-                .map(|(_, outcome)| outcome);
+                .map(|(_, is_verified)| is_verified);
             assert_eq!(outcome, expected_outcome, "{source_etag} {is_etag_md5}");
         }
     }

@@ -2,7 +2,7 @@
 //! local version id. A key's history is the list of all its versions and delete markers.
 
 use super::{Import, ImportError};
-use crate::client::{ListQuery, ListedVersion, Listing, RemoteError};
+use crate::client::{ListQuery, ListedVersion, ListingPage, RemoteError};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
@@ -20,7 +20,7 @@ const VERSIONS_PER_KEY_MAX: usize = 1_000_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SourceVersion {
     pub(super) id: VersionId,
-    pub(super) is_marker: bool,
+    pub(super) is_delete_marker: bool,
     pub(super) size: u64,
     pub(super) etag: Option<ETag>,
     pub(super) modified_ms: u64,
@@ -45,11 +45,11 @@ impl KeyHistory {
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
-        let (mut versions, mut min_next_order) = (Vec::new(), 0_u64);
+        let (mut versions, mut min_next_sequence) = (Vec::new(), 0_u64);
         for (index, listed_version) in listed_versions.iter().enumerate().rev() {
             let ListedVersion {
                 ref version_id,
-                is_marker,
+                is_delete_marker,
                 size,
                 etag,
                 modified_ms,
@@ -61,21 +61,21 @@ impl KeyHistory {
                         .to_owned(),
                 )
             })?;
-            let order = modified_ms
+            let sequence = modified_ms
                 .saturating_mul(1 << TIE_BREAK_BITS)
-                .max(min_next_order);
+                .max(min_next_sequence);
             let replaced_ms = listed_versions[..index]
                 .last()
                 .map_or(0, |newer| newer.modified_ms);
             versions.push(SourceVersion {
-                id: VersionId::imported(order, foreign_id),
-                is_marker,
+                id: VersionId::imported(sequence, foreign_id),
+                is_delete_marker,
                 size,
                 etag,
                 modified_ms,
                 replaced_ms,
             });
-            min_next_order = order.saturating_add(1);
+            min_next_sequence = sequence.saturating_add(1);
         }
         versions.reverse();
         Ok(Self {
@@ -84,7 +84,7 @@ impl KeyHistory {
         })
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         self.versions
             .iter()
             .fold(0, |bytes, version| bytes.saturating_add(version.size))
@@ -97,9 +97,9 @@ pub(super) struct SourcePage {
     pub(super) histories: Vec<KeyHistory>,
     /// Keys that this cluster cannot store, each with the reason.
     pub(super) rejected_keys: Vec<(String, ImportError)>,
-    pub(super) prefixes: Vec<String>,
+    pub(super) common_prefixes: Vec<String>,
     /// The last key or prefix that this page covers. It is `None` on the last page.
-    pub(super) end: Option<String>,
+    pub(super) last_entry: Option<String>,
 }
 
 impl SourcePage {
@@ -129,7 +129,7 @@ impl<'a> SourceScan<'a> {
     pub(super) fn new(import: &'a Import, mut query: ListQuery) -> Self {
         query.with_versions &= import.settings.is_versioned;
         query.limit = query.limit.clamp(1, LIST_KEYS_MAX as u32);
-        let start_after = query.after.clone();
+        let start_after = query.start_after.clone();
         let (query, later_queries) = split_at_directories(query);
         Self {
             import,
@@ -141,12 +141,12 @@ impl<'a> SourceScan<'a> {
     }
 
     /// Starts a scan of all versions.
-    pub(super) fn all(import: &'a Import, start_after: Option<String>) -> Self {
+    pub(super) fn of_all_versions(import: &'a Import, start_after: Option<String>) -> Self {
         Self::new(
             import,
             ListQuery {
                 with_versions: true,
-                after: start_after,
+                start_after,
                 limit: u32::MAX,
                 ..ListQuery::default()
             },
@@ -156,30 +156,32 @@ impl<'a> SourceScan<'a> {
     /// Returns the next page. Must not be called again after the last page.
     pub(super) async fn next_page(&mut self) -> Result<SourcePage, ImportError> {
         loop {
-            let Listing {
+            let ListingPage {
                 versions,
-                mut prefixes,
-                continuation_params: continuation,
+                mut common_prefixes,
+                continuation_params,
             } = self.import.list_source(&self.query).await?;
             let is_after_start =
                 |key: &String| self.start_after.as_ref().is_none_or(|after| key > after);
-            prefixes.retain(is_after_start);
+            common_prefixes.retain(is_after_start);
             let mut complete_versions = std::mem::take(&mut self.pending_versions);
             complete_versions.extend(
                 versions
                     .into_iter()
                     .filter(|version| is_after_start(&version.key)),
             );
-            let is_query_done = continuation.is_empty();
+            let is_query_done = continuation_params.is_empty();
             let is_last_page = is_query_done && self.later_queries.as_slice().is_empty();
-            self.query.continuation_params = continuation;
+            self.query.continuation_params = continuation_params;
             if is_query_done && let Some(next_query) = self.later_queries.next() {
                 self.query = next_query;
             }
             if !is_query_done
                 && self.query.with_versions
                 && let Some(last_key) = complete_versions.last().map(|version| version.key.clone())
-                && prefixes.last().is_none_or(|prefix| *prefix < last_key)
+                && common_prefixes
+                    .last()
+                    .is_none_or(|prefix| *prefix < last_key)
             {
                 let complete_count =
                     complete_versions.partition_point(|version| version.key < last_key);
@@ -189,7 +191,7 @@ impl<'a> SourceScan<'a> {
             let last_entry = complete_versions
                 .last()
                 .map(|version| &version.key)
-                .max(prefixes.last());
+                .max(common_prefixes.last());
             if last_entry.is_none() && !is_last_page {
                 if !is_query_done {
                     self.query.limit = LIST_KEYS_MAX as u32;
@@ -202,8 +204,8 @@ impl<'a> SourceScan<'a> {
                 self.start_after = last_entry.cloned();
             }
             let mut page = SourcePage {
-                end: last_entry.filter(|_| !is_last_page).cloned(),
-                prefixes,
+                last_entry: last_entry.filter(|_| !is_last_page).cloned(),
+                common_prefixes,
                 ..SourcePage::default()
             };
             for versions in complete_versions.chunk_by(|a, b| a.key == b.key) {
@@ -236,7 +238,7 @@ impl Import {
         let mut versions = Vec::new();
         loop {
             let listing = self.list_source(&query).await?;
-            let is_past_key = !listing.prefixes.is_empty()
+            let is_past_key = !listing.common_prefixes.is_empty()
                 || listing
                     .versions
                     .iter()
@@ -256,34 +258,35 @@ impl Import {
         }
     }
 
-    async fn list_source(&self, query: &ListQuery) -> Result<Listing, RemoteError> {
+    async fn list_source(&self, query: &ListQuery) -> Result<ListingPage, RemoteError> {
         let mut query = ListQuery {
             is_for_import: true,
             ..query.clone()
         };
         // MinIO rejects a start marker that is outside the prefix. If the marker sorts before the
         // prefix, drop it. If it sorts after the prefix, nothing is left to list.
-        if let Some(after) = query
-            .after
+        if let Some(start_marker) = query
+            .start_after
             .take_if(|after| !after.starts_with(&query.prefix))
-            && after > query.prefix
+            && start_marker > query.prefix
         {
-            return Ok(Listing::default());
+            return Ok(ListingPage::default());
         }
-        let (client, bucket) = (self.client().await?, &self.settings.bucket);
+        let (client, bucket) = (self.source_client().await?, &self.settings.bucket);
         let mut result = client.list(bucket, &query).await;
         if is_invalid_minio_name(&result)
-            && let Some(marker) = query.after.take()
+            && let Some(start_marker) = query.start_after.take()
         {
             // Retry from an earlier marker that MinIO accepts. The caller skips the extra keys.
-            let marker = truncate_at_dot_component(&marker);
-            query.after = (marker.len() > query.prefix.len()).then(|| marker.to_owned());
+            let accepted_marker = truncate_at_dot_component(&start_marker);
+            query.start_after =
+                (accepted_marker.len() > query.prefix.len()).then(|| accepted_marker.to_owned());
             result = client.list(bucket, &query).await;
         }
         // MinIO rejects a prefix only if it cannot store keys with that prefix, so the listing is
         // empty.
         if is_invalid_minio_name(&result) && !query.prefix.is_empty() {
-            return Ok(Listing::default());
+            return Ok(ListingPage::default());
         }
         result
     }
@@ -303,34 +306,37 @@ impl Import {
 /// 2. the keys with the prefix `logs0` (`0` follows `/` in ASCII);
 /// 3. all keys after those.
 fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
-    let marker = match &query.after {
+    let start_marker = match &query.start_after {
         Some(marker) if query.delimiter.is_none() && marker.starts_with(&query.prefix) => marker,
         _ => return (query, Vec::new()),
     };
-    let subquery = |prefix: &str, after: Option<String>| ListQuery {
+    let make_subquery = |prefix: &str, start_after: Option<String>| ListQuery {
         prefix: prefix.to_owned(),
-        after,
+        start_after,
         ..query.clone()
     };
     let (mut directory, mut later_queries) = (query.prefix.as_str(), Vec::new());
-    for (slash_offset, _) in marker.match_indices('/') {
+    for (slash_offset, _) in start_marker.match_indices('/') {
         if slash_offset >= query.prefix.len() {
-            let successor_prefix = format!("{}0", &marker[..slash_offset]);
-            later_queries.push(subquery(
+            let successor_prefix = format!("{}0", &start_marker[..slash_offset]);
+            later_queries.push(make_subquery(
                 directory,
                 Some(format!("{successor_prefix}{}", char::MAX)),
             ));
-            later_queries.push(subquery(&successor_prefix, None));
-            directory = &marker[..=slash_offset];
+            later_queries.push(make_subquery(&successor_prefix, None));
+            directory = &start_marker[..=slash_offset];
         }
     }
     later_queries.reverse();
-    (subquery(directory, Some(marker.clone())), later_queries)
+    (
+        make_subquery(directory, Some(start_marker.clone())),
+        later_queries,
+    )
 }
 
 /// Whether MinIO rejected the listing's prefix or start marker, as it does for `a//b` or `../a`.
-fn is_invalid_minio_name(result: &Result<Listing, RemoteError>) -> bool {
-    matches!(result, Err(RemoteError::Status { status: 400, code, .. })
+fn is_invalid_minio_name(result: &Result<ListingPage, RemoteError>) -> bool {
+    matches!(result, Err(RemoteError::ErrorResponse { status: 400, code, .. })
         if ["XMinioInvalidObjectName", "XMinioInvalidResourceName"].contains(&code.as_str()))
 }
 
@@ -363,7 +369,7 @@ mod tests {
             key: "k".to_owned(),
             version_id: format!("{:020}", timestamps_ms.len() - index),
             is_latest: index == 0,
-            is_marker: false,
+            is_delete_marker: false,
             size: 1,
             etag: None,
             modified_ms,
@@ -388,21 +394,22 @@ mod tests {
             "a0/b", "a1", "b",
         ];
         let keys_matching = |query: &ListQuery| -> Vec<&str> {
-            let is_listed =
-                |key: &&str| key.starts_with(&query.prefix) && Some(*key) > query.after.as_deref();
+            let is_listed = |key: &&str| {
+                key.starts_with(&query.prefix) && Some(*key) > query.start_after.as_deref()
+            };
             keys.into_iter().filter(is_listed).collect()
         };
         for prefix in ["", "a", "a/", "a/b"] {
             for marker in keys.into_iter().filter(|key| key.starts_with(prefix)) {
                 let query = ListQuery {
                     prefix: prefix.to_owned(),
-                    after: Some(marker.to_owned()),
+                    start_after: Some(marker.to_owned()),
                     ..ListQuery::default()
                 };
                 let (first_query, later_queries) = split_at_directories(query.clone());
                 let mut listed_keys = Vec::new();
                 for subquery in std::iter::once(first_query).chain(later_queries) {
-                    if let Some(after) = &subquery.after {
+                    if let Some(after) = &subquery.start_after {
                         assert!(
                             !after[subquery.prefix.len()..].contains('/'),
                             "{subquery:?}"
@@ -416,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn marker_is_cut_before_a_dot_component() {
+    fn start_marker_is_truncated_at_dot_component() {
         for (marker, expected) in [
             (".", ""),
             ("a/../b", "a/"),

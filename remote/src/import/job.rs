@@ -15,7 +15,7 @@ use super::{Import, ImportError};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{ImportProgress, ImportScan, ImportedKey};
+use tenfour_metadata_client::api::index::{ImportProgress, ImportScan, KeyImportState};
 use tenfour_ops::OpError;
 use tenfour_ops::transfer::{ReadError, WriteError};
 use tenfour_types::Scaled as _;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The reported copy rates are exponential moving averages. This is the weight of the newest
 /// sample.
-const RATE_SMOOTHING: f64 = 0.2;
+const RATE_SMOOTHING_FACTOR: f64 = 0.2;
 /// Maximum number of keys that may be started ahead of the oldest unfinished key.
 const KEYS_AHEAD_MAX: usize = 4096;
 /// Delay before each retry of a key that failed to copy.
@@ -40,7 +40,7 @@ const LISTED_FAILURES_MAX: usize = 20;
 
 /// The result of copying one key.
 #[derive(Default)]
-struct KeyReport {
+struct KeyCopyReport {
     key: String,
     version_count: u64,
     bytes: u64,
@@ -49,9 +49,9 @@ struct KeyReport {
 
 /// The task that copies one key. Dropping this aborts the task. If the task returns an error, the
 /// whole pass is interrupted.
-struct KeyTask(JoinHandle<Result<KeyReport, ImportError>>);
+struct KeyCopyTask(JoinHandle<Result<KeyCopyReport, ImportError>>);
 
-impl Drop for KeyTask {
+impl Drop for KeyCopyTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -61,7 +61,7 @@ impl Import {
     /// Continues the current pass until it is done. If the source or this cluster has an outage,
     /// records the error in the progress and returns it. The caller then tries again later.
     pub async fn run_job(&self) -> Result<(), ImportError> {
-        let progress = self.progress().await?;
+        let progress = self.current_pass_progress().await?;
         if progress.copy_scan.is_done {
             return Ok(());
         }
@@ -88,10 +88,10 @@ impl Import {
             // found more versions, keep its count. The import status then shows that versions
             // disappeared from the source during the pass.
             let counted_version_count = progress
-                .counted
+                .count_scan
                 .version_count
                 .max(progress.copy_scan.version_count);
-            progress.counted = ImportScan {
+            progress.count_scan = ImportScan {
                 version_count: counted_version_count,
                 ..progress.copy_scan.clone()
             };
@@ -109,17 +109,19 @@ impl Import {
             last_key,
             mut is_done,
             ..
-        } = progress.lock().counted.clone();
-        let mut scan = SourceScan::all(self, last_key);
+        } = progress.lock().count_scan.clone();
+        let mut source_scan = SourceScan::of_all_versions(self, last_key);
         while !is_done {
-            let page = scan.next_page().await?;
-            is_done = page.end.is_none();
-            let counted = &mut progress.lock().counted;
+            let page = source_scan.next_page().await?;
+            is_done = page.last_entry.is_none();
+            let counting_progress = &mut progress.lock().count_scan;
             for history in &page.histories {
-                counted.version_count += history.versions.len() as u64;
-                counted.bytes = counted.bytes.saturating_add(history.bytes());
+                counting_progress.version_count += history.versions.len() as u64;
+                counting_progress.bytes = counting_progress
+                    .bytes
+                    .saturating_add(history.total_bytes());
             }
-            (counted.last_key, counted.is_done) = (page.end, is_done);
+            (counting_progress.last_key, counting_progress.is_done) = (page.last_entry, is_done);
         }
         Ok(())
     }
@@ -137,17 +139,19 @@ impl Import {
                 pace.received_bytes(),
             ]
         };
-        let (mut last_totals, mut last_time, mut smoothed_rates) =
+        let (mut last_totals, mut last_sampled_at, mut smoothed_rates) =
             (version_and_byte_totals(), Instant::now(), None::<[f64; 2]>);
         loop {
             sleep(CHECKPOINT_INTERVAL).await;
-            let (new_totals, elapsed_seconds) =
-                (version_and_byte_totals(), last_time.elapsed().as_secs_f64());
+            let (new_totals, elapsed_seconds) = (
+                version_and_byte_totals(),
+                last_sampled_at.elapsed().as_secs_f64(),
+            );
             let new_rates = [0, 1].map(|index| {
                 let interval_rate =
                     (new_totals[index] - last_totals[index]) as f64 / elapsed_seconds;
-                smoothed_rates.map_or(interval_rate, |smoothed_rates| {
-                    smoothed_rates[index] + RATE_SMOOTHING * (interval_rate - smoothed_rates[index])
+                smoothed_rates.map_or(interval_rate, |rates| {
+                    rates[index] + RATE_SMOOTHING_FACTOR * (interval_rate - rates[index])
                 })
             });
             let mut checkpoint = progress.lock().clone();
@@ -159,7 +163,7 @@ impl Import {
                 progress.lock().error.clear();
                 checkpoint.error.clear();
             }
-            (last_totals, last_time, smoothed_rates) =
+            (last_totals, last_sampled_at, smoothed_rates) =
                 (new_totals, Instant::now(), Some(new_rates));
             if let Err(error) = record_progress(&self.metadata, self.bucket.id, checkpoint).await {
                 return error.into();
@@ -172,7 +176,7 @@ impl Import {
         progress: &Mutex<ImportProgress>,
         pace: &Arc<Pace>,
     ) -> Result<(), ImportError> {
-        let (task_sender, mut task_receiver) = mpsc::channel::<KeyTask>(KEYS_AHEAD_MAX);
+        let (task_sender, mut task_receiver) = mpsc::channel::<KeyCopyTask>(KEYS_AHEAD_MAX);
         let last_key = progress.lock().copy_scan.last_key.clone();
         let collect_reports = async {
             while let Some(mut task) = task_receiver.recv().await {
@@ -193,24 +197,26 @@ impl Import {
     async fn spawn_key_tasks(
         &self,
         start_after: Option<String>,
-        task_sender: mpsc::Sender<KeyTask>,
+        task_sender: mpsc::Sender<KeyCopyTask>,
         pace: &Arc<Pace>,
     ) -> Result<(), ImportError> {
         let concurrency_permits = Arc::new(Semaphore::new(usize::from(
             self.settings.concurrency.max(1),
         )));
-        let mut scan = SourceScan::all(self, start_after);
+        let mut scan = SourceScan::of_all_versions(self, start_after);
         let mut page = scan.next_page().await?;
         loop {
-            let has_more = page.end.is_some();
+            let has_more = page.last_entry.is_some();
             let spawn_page_tasks = async {
                 let key_states = self.query_import_state(&page.keys(), &[]).await?.keys;
-                let histories = page
-                    .histories
-                    .into_iter()
-                    .zip(key_states)
-                    .map(|(history, state)| (history.key.to_string(), Ok((history, state))));
-                let mut entries: Vec<_> = histories.collect();
+                let valid_key_entries =
+                    page.histories
+                        .into_iter()
+                        .zip(key_states)
+                        .map(|(history, key_state)| {
+                            (history.key.to_string(), Ok((history, key_state)))
+                        });
+                let mut entries: Vec<_> = valid_key_entries.collect();
                 entries.extend(
                     page.rejected_keys
                         .into_iter()
@@ -229,17 +235,19 @@ impl Import {
                     let task = tokio::spawn(async move {
                         let _permit = permit;
                         match entry {
-                            Ok((history, state)) => import.copy_key(history, state, &pace).await,
-                            Err(error) => Ok(KeyReport {
+                            Ok((history, key_state)) => {
+                                import.copy_key(history, key_state, &pace).await
+                            }
+                            Err(error) => Ok(KeyCopyReport {
                                 key,
                                 failure: Some(error),
-                                ..KeyReport::default()
+                                ..KeyCopyReport::default()
                             }),
                         }
                     });
                     // Ignore the result: the receiver lives as long as this future, so the send
                     // cannot fail.
-                    drop(task_sender.send(KeyTask(task)).await);
+                    drop(task_sender.send(KeyCopyTask(task)).await);
                 }
                 Ok(())
             };
@@ -256,22 +264,22 @@ impl Import {
     async fn copy_key(
         &self,
         mut history: KeyHistory,
-        mut state: ImportedKey,
+        mut key_state: KeyImportState,
         pace: &Pace,
-    ) -> Result<KeyReport, ImportError> {
-        let mut report = KeyReport {
+    ) -> Result<KeyCopyReport, ImportError> {
+        let mut report = KeyCopyReport {
             key: history.key.to_string(),
             version_count: history.versions.len() as u64,
-            bytes: history.bytes(),
-            ..KeyReport::default()
+            bytes: history.total_bytes(),
+            ..KeyCopyReport::default()
         };
-        let mut delays = RETRY_DELAYS.into_iter();
+        let mut retry_delays = RETRY_DELAYS.into_iter();
         loop {
-            let Err(error) = self.pull_key(&history, state, pace).await else {
+            let Err(error) = self.pull_key(&history, key_state, pace).await else {
                 return Ok(report);
             };
-            let delay = delays.next();
-            sleep(delay.unwrap_or_default().scaled()).await;
+            let retry_delay = retry_delays.next();
+            sleep(retry_delay.unwrap_or_default().scaled()).await;
             // The key may have changed at the source.
             history = match self.fetch_source_history(&history.key).await {
                 Err(error @ ImportError::Rejected(_)) => {
@@ -280,9 +288,9 @@ impl Import {
                 }
                 result => result?,
             };
-            state = self.query_key_state(&history.key).await?;
+            key_state = self.query_key_state(&history.key).await?;
             match error {
-                _ if delay.is_some() => {}
+                _ if retry_delay.is_some() => {}
                 ImportError::Local(error) if affects_all_keys(&error) => {
                     return Err(error.into());
                 }
@@ -294,7 +302,7 @@ impl Import {
         }
     }
 
-    fn add_report_to_progress(&self, progress: &mut ImportProgress, report: KeyReport) {
+    fn add_report_to_progress(&self, progress: &mut ImportProgress, report: KeyCopyReport) {
         progress.copy_scan.version_count += report.version_count;
         progress.copy_scan.bytes = progress.copy_scan.bytes.saturating_add(report.bytes);
         if let Some(error) = report.failure {
@@ -320,14 +328,14 @@ impl Import {
 fn affects_all_keys(error: &OpError) -> bool {
     let is_metadata_error = matches!(
         error,
-        OpError::Metadata(_) | OpError::Write(WriteError::Metadata(_))
+        OpError::Metadata(_) | OpError::Write(WriteError::MetadataUnavailable(_))
     );
     (error.is_retryable() && !is_metadata_error)
         || matches!(
             error,
             OpError::Access(_)
                 | OpError::Cluster(_)
-                | OpError::Key(_)
+                | OpError::EncryptionKey(_)
                 | OpError::InsufficientFeatureLevel(_)
                 | OpError::Read(ReadError::Access(_))
                 | OpError::Write(
@@ -346,7 +354,7 @@ mod tests {
     use tenfour_ops::transfer::AccessError;
 
     #[test]
-    fn only_errors_of_the_cluster_interrupt_the_import() {
+    fn only_cluster_wide_errors_interrupt_import() {
         for error in [
             OpError::OutcomeUnknown,
             OpError::Write(WriteError::DisksFull(String::new())),
@@ -356,8 +364,8 @@ mod tests {
         }
         for error in [
             OpError::from(IndexRejection::Malformed(String::new())),
-            OpError::Write(WriteError::Metadata(String::new())),
-            OpError::TooLarge,
+            OpError::Write(WriteError::MetadataUnavailable(String::new())),
+            OpError::ObjectTooLarge,
             OpError::InvalidPart(1),
             OpError::PartTooSmall(1),
             OpError::Write(WriteError::Locked),

@@ -16,7 +16,7 @@ use crate::client::ListQuery;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use tenfour_metadata_client::api::index::{
-    ImportedKey, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    KeyImportState, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 use tenfour_metadata_client::api::{ListEntry, ListPage, ListRequest};
 use tenfour_types::{
@@ -27,7 +27,7 @@ use tenfour_types::{
 /// they are fewer than the client asked for.
 const SOURCE_PAGES_PER_RESPONSE_MAX: usize = 4;
 /// A listing fails after reading this many source pages that contain only locally deleted keys.
-const EMPTY_PAGES_MAX: usize = 1000;
+const EMPTY_SOURCE_PAGES_MAX: usize = 1000;
 /// Maximum number of source pages to search for a key that is under a common prefix and was not
 /// deleted locally. If the search reaches this limit, the prefix is listed anyway.
 const PREFIX_PROBE_PAGES_MAX: usize = 10;
@@ -37,14 +37,14 @@ type EntryPage<E> = (ConfigVersion, Vec<E>, bool);
 
 /// An entry of an object or version listing.
 #[async_trait::async_trait]
-trait Entry: Clone + Send + Sync {
+trait MergeableEntry: Clone + Send + Sync {
     const HAS_VERSIONS: bool;
     /// Returns the entry's sort position: its key or common prefix, and its version id.
-    fn position(&self) -> (&str, VersionId);
-    fn prefix(prefix: String) -> Self;
+    fn sort_position(&self) -> (&str, VersionId);
+    fn from_common_prefix(prefix: String) -> Self;
     /// Returns the listing entries for a source key's versions. Omits versions that were deleted or
     /// replaced locally.
-    fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self>;
+    fn from_source_history(history: &KeyHistory, key_state: KeyImportState) -> Vec<Self>;
     async fn list_local(
         import: &Import,
         request: VersionsRequest,
@@ -52,22 +52,22 @@ trait Entry: Clone + Send + Sync {
 }
 
 #[async_trait::async_trait]
-impl Entry for ListEntry {
+impl MergeableEntry for ListEntry {
     const HAS_VERSIONS: bool = false;
 
-    fn position(&self) -> (&str, VersionId) {
+    fn sort_position(&self) -> (&str, VersionId) {
         (self.sort_key(), VersionId::default())
     }
 
-    fn prefix(prefix: String) -> Self {
+    fn from_common_prefix(prefix: String) -> Self {
         Self::CommonPrefix(prefix)
     }
 
-    fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self> {
+    fn from_source_history(history: &KeyHistory, key_state: KeyImportState) -> Vec<Self> {
         let current_version = history
             .versions
             .first()
-            .filter(|_| !state.has_tombstone && !state.has_versions);
+            .filter(|_| !key_state.has_tombstone && !key_state.has_versions);
         let to_entry = |version: &SourceVersion| Self::Object {
             key: history.key.to_string(),
             size: version.size,
@@ -97,45 +97,45 @@ impl Entry for ListEntry {
             after: after.map(|(key, _)| key),
             limit,
         };
-        let (config_version, page) = import.metadata.list(request).await?;
+        let (config_version, page) = import.metadata.list_objects(request).await?;
         Ok((config_version, page.entries, page.has_more))
     }
 }
 
 #[async_trait::async_trait]
-impl Entry for VersionListEntry {
+impl MergeableEntry for VersionListEntry {
     const HAS_VERSIONS: bool = true;
 
-    fn position(&self) -> (&str, VersionId) {
+    fn sort_position(&self) -> (&str, VersionId) {
         match self {
             Self::Version(version) => (&version.key, version.attributes.id),
             Self::CommonPrefix(prefix) => (prefix, VersionId::default()),
         }
     }
 
-    fn prefix(prefix: String) -> Self {
+    fn from_common_prefix(prefix: String) -> Self {
         Self::CommonPrefix(prefix)
     }
 
-    fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self> {
+    fn from_source_history(history: &KeyHistory, key_state: KeyImportState) -> Vec<Self> {
         let is_visible = |version: &SourceVersion| {
-            !(state.has_tombstone || (version.id.is_null() && state.null_version.is_some()))
+            !(key_state.has_tombstone || (version.id.is_null() && key_state.null_version.is_some()))
         };
         let to_entry = |(index, version): (usize, &SourceVersion)| {
             Self::Version(VersionEntry {
                 key: history.key.to_string(),
-                is_latest: index == 0 && !state.has_versions,
+                is_latest: index == 0 && !key_state.has_versions,
                 size: version.size,
                 etag: etag_or_zero(version),
                 modified_ms: version.modified_ms,
                 checksums: Vec::new(),
-                version: CommandId {
+                command_id: CommandId {
                     lease: LeaseId(0),
                     sequence: 0,
                 },
                 attributes: Attributes {
                     id: version.id,
-                    is_marker: version.is_marker,
+                    is_marker: version.is_delete_marker,
                     replaced_ms: version.replaced_ms,
                     ..Attributes::default()
                 },
@@ -155,7 +155,7 @@ impl Entry for VersionListEntry {
         request: VersionsRequest,
     ) -> Result<EntryPage<Self>, ImportError> {
         let (config_version, page) = import.metadata.list_versions(request).await?;
-        Ok((config_version, page.entries, page.is_truncated))
+        Ok((config_version, page.entries, page.has_more))
     }
 }
 
@@ -199,34 +199,28 @@ impl Import {
             && let Ok(key) = ObjectKey::new(key)
         {
             let history = self.fetch_source_history(&key).await?;
-            let state = self.query_key_state(&key).await?;
+            let key_state = self.query_key_state(&key).await?;
             let marker_id_at_source = history
                 .versions
                 .iter()
                 .map(|version| version.id)
                 .find(|id| version_marker.matches(*id));
-            let marker_id = match *version_marker {
-                VersionRef::Null => state.null_version.or(marker_id_at_source),
+            let marker_version_id = match *version_marker {
+                VersionRef::Null => key_state.null_version.or(marker_id_at_source),
                 VersionRef::Id(id) => marker_id_at_source.or(Some(id)),
                 VersionRef::Foreign(_) => marker_id_at_source,
             };
-            *version_marker = marker_id.map_or(*version_marker, VersionRef::Id);
-            source_entries = VersionListEntry::from_source(&history, state);
-            source_entries
-                .retain(|entry| marker_id.is_none_or(|marker_id| entry.position().1 < marker_id));
+            *version_marker = marker_version_id.map_or(*version_marker, VersionRef::Id);
+            source_entries = VersionListEntry::from_source_history(&history, key_state);
+            source_entries.retain(|entry| {
+                marker_version_id.is_none_or(|marker_id| entry.sort_position().1 < marker_id)
+            });
         }
-        let (config_version, entries, is_truncated) =
-            self.list_merged(request, source_entries).await?;
-        Ok((
-            config_version,
-            VersionPage {
-                entries,
-                is_truncated,
-            },
-        ))
+        let (config_version, entries, has_more) = self.list_merged(request, source_entries).await?;
+        Ok((config_version, VersionPage { entries, has_more }))
     }
 
-    async fn list_merged<E: Entry>(
+    async fn list_merged<E: MergeableEntry>(
         &self,
         request: VersionsRequest,
         mut source_entries: Vec<E>,
@@ -238,45 +232,51 @@ impl Import {
                 .delimiter
                 .clone()
                 .filter(|delimiter| !delimiter.is_empty()),
-            after: request.after.as_ref().map(|(key, _)| key.clone()),
+            start_after: request.after.as_ref().map(|(key, _)| key.clone()),
             limit: request.limit.saturating_add(1),
             ..ListQuery::default()
         };
         let (mut scan, limit) = (SourceScan::new(self, query), request.limit as usize);
-        for page_count in 1..=EMPTY_PAGES_MAX {
+        for page_count in 1..=EMPTY_SOURCE_PAGES_MAX {
             let mut page = scan.next_page().await?;
             if let Some((_, error)) = page.rejected_keys.pop() {
                 return Err(error);
             }
             let import_state = self
-                .query_import_state(&page.keys(), &page.prefixes)
+                .query_import_state(&page.keys(), &page.common_prefixes)
                 .await?;
             for (history, key_state) in page.histories.iter().zip(import_state.keys) {
-                source_entries.extend(E::from_source(history, key_state));
+                source_entries.extend(E::from_source_history(history, key_state));
             }
             let (config_version, local_entries, has_more_local) =
                 E::list_local(self, request.clone()).await?;
-            for (prefix, has_deletions) in page.prefixes.into_iter().zip(import_state.has_deletions)
+            for (prefix, has_deletions) in page
+                .common_prefixes
+                .into_iter()
+                .zip(import_state.has_deletions)
             {
                 let is_listed_locally = || {
                     local_entries
                         .iter()
-                        .any(|entry| entry.position().0 == prefix)
+                        .any(|entry| entry.sort_position().0 == prefix)
                 };
-                if !has_deletions || is_listed_locally() || self.has_live_key::<E>(&prefix).await? {
-                    source_entries.push(E::prefix(prefix));
+                if !has_deletions
+                    || is_listed_locally()
+                    || self.prefix_has_entries::<E>(&prefix).await?
+                {
+                    source_entries.push(E::from_common_prefix(prefix));
                 }
             }
-            let (entries, has_more_local) = merge_listings(
+            let (entries, has_more) = merge_listings(
                 (local_entries, has_more_local),
-                (&source_entries, page.end.as_deref()),
+                (&source_entries, page.last_entry.as_deref()),
                 limit,
             );
-            if page.end.is_none()
+            if page.last_entry.is_none()
                 || entries.len() == limit
                 || (page_count >= SOURCE_PAGES_PER_RESPONSE_MAX && !entries.is_empty())
             {
-                return Ok((config_version, entries, has_more_local));
+                return Ok((config_version, entries, has_more));
             }
         }
         Err(ImportError::Rejected(
@@ -286,7 +286,10 @@ impl Import {
 
     /// Whether a listing of this prefix would have any entry. Also returns true if
     /// `PREFIX_PROBE_PAGES_MAX` source pages are not enough to tell.
-    async fn has_live_key<E: Entry>(&self, prefix: &str) -> Result<bool, ImportError> {
+    async fn prefix_has_entries<E: MergeableEntry>(
+        &self,
+        prefix: &str,
+    ) -> Result<bool, ImportError> {
         let query = ListQuery {
             with_versions: E::HAS_VERSIONS,
             prefix: prefix.to_owned(),
@@ -301,11 +304,11 @@ impl Import {
                 .histories
                 .iter()
                 .zip(import_state.keys)
-                .any(|(history, key_state)| !E::from_source(history, key_state).is_empty())
+                .any(|(history, key_state)| !E::from_source_history(history, key_state).is_empty())
             {
                 return Ok(true);
             }
-            if page.end.is_none() {
+            if page.last_entry.is_none() {
                 let request = VersionsRequest {
                     bucket: self.bucket.id,
                     prefix: prefix.to_owned(),
@@ -330,33 +333,33 @@ fn etag_or_zero(version: &SourceVersion) -> ETag {
 
 /// Merges the local and source entries, up to the last position that both listings cover. If both
 /// list the same version, the local entry wins. Returns the entries, and whether more follow.
-fn merge_listings<E: Entry>(
+fn merge_listings<E: MergeableEntry>(
     (local_entries, has_more_local): (Vec<E>, bool),
     (source_entries, source_end): (&[E], Option<&str>),
     limit: usize,
 ) -> (Vec<E>, bool) {
-    fn sort_key<E: Entry>(entry: &E) -> (&str, Reverse<VersionId>) {
-        let (key, id) = entry.position();
+    fn sort_key<E: MergeableEntry>(entry: &E) -> (&str, Reverse<VersionId>) {
+        let (key, id) = entry.sort_position();
         (key, Reverse(id))
     }
     let local_end = local_entries
         .last()
         .filter(|_| has_more_local)
         .map(sort_key);
-    let local_versions: HashSet<_> = local_entries
+    let local_version_keys: HashSet<_> = local_entries
         .iter()
-        .map(E::position)
+        .map(E::sort_position)
         .map(|(key, id)| (key, id.foreign_id, id.is_null()))
         .collect();
     let source_only_entries = source_entries.iter().filter(|entry| {
-        let (key, id) = entry.position();
-        !local_versions.contains(&(key, id.foreign_id, id.is_null()))
+        let (key, id) = entry.sort_position();
+        !local_version_keys.contains(&(key, id.foreign_id, id.is_null()))
             && local_end.is_none_or(|end| sort_key(*entry) <= end)
     });
     let mut entries: Vec<E> = local_entries
         .iter()
         .chain(source_only_entries)
-        .filter(|entry| source_end.is_none_or(|end| entry.position().0 <= end))
+        .filter(|entry| source_end.is_none_or(|end| entry.sort_position().0 <= end))
         .cloned()
         .collect();
     entries.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
@@ -372,13 +375,21 @@ mod tests {
     fn prefix_entries(single_char_prefixes: &str) -> Vec<ListEntry> {
         single_char_prefixes
             .chars()
-            .map(|name| ListEntry::prefix(name.to_string()))
+            .map(|name| ListEntry::from_common_prefix(name.to_string()))
             .collect()
     }
 
     #[test]
     fn merged_page_ends_where_either_side_is_incomplete() {
-        for (local, has_more_local, source, source_end, limit, expected, has_more) in [
+        for (
+            local_names,
+            has_more_local,
+            source_names,
+            source_end,
+            limit,
+            expected_names,
+            expected_has_more,
+        ) in [
             ("ac", false, "bcd", None, 9, "abcd", false),
             ("ac", true, "bd", None, 9, "abc", true),
             ("ad", false, "b", Some("c"), 9, "ab", true),
@@ -386,11 +397,11 @@ mod tests {
         ] {
             assert_eq!(
                 merge_listings(
-                    (prefix_entries(local), has_more_local),
-                    (&prefix_entries(source), source_end),
+                    (prefix_entries(local_names), has_more_local),
+                    (&prefix_entries(source_names), source_end),
                     limit
                 ),
-                (prefix_entries(expected), has_more)
+                (prefix_entries(expected_names), expected_has_more)
             );
         }
     }

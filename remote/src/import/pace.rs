@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 const MEMORY_BUDGET_MIB: usize = 128;
 /// Maximum amount of the memory budget that one transfer reserves, however large the object is. It
 /// is about the size of one erasure-coded stripe, including parity.
-const TRANSFER_CHARGE_MIB_MAX: u64 = 16;
+const TRANSFER_RESERVATION_MIB_MAX: u64 = 16;
 /// Bandwidth left unused for up to this long can be used later, in a burst.
 const BURST_WINDOW: Duration = Duration::from_millis(100);
 /// How often a rate-limited transfer updates `received_bytes`.
@@ -44,7 +44,7 @@ impl Pace {
     /// transfer.
     pub(super) async fn reserve_memory(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
         self.memory_mib_permits
-            .acquire_many((bytes >> 20).min(TRANSFER_CHARGE_MIB_MAX) as u32)
+            .acquire_many((bytes >> 20).min(TRANSFER_RESERVATION_MIB_MAX) as u32)
             .await
             .ok()
     }
@@ -58,11 +58,11 @@ impl Pace {
         });
         let mut remaining_bytes = bytes;
         while remaining_bytes > 0 {
-            let bytes = remaining_bytes.min(step_bytes);
-            self.throttle(bytes).await;
+            let current_step_bytes = remaining_bytes.min(step_bytes);
+            self.throttle(current_step_bytes).await;
             self.received_bytes
-                .fetch_add(bytes as u64, Ordering::Relaxed);
-            remaining_bytes -= bytes;
+                .fetch_add(current_step_bytes as u64, Ordering::Relaxed);
+            remaining_bytes -= current_step_bytes;
         }
     }
 

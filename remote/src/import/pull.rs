@@ -8,7 +8,7 @@ use super::pace::Pace;
 use super::{CopyId, Import, ImportError, SharedImportState};
 use std::collections::hash_map::Entry;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::ImportedKey;
+use tenfour_metadata_client::api::index::KeyImportState;
 use tenfour_types::{ObjectKey, VersionId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -39,20 +39,27 @@ impl Import {
     pub(super) async fn pull_key(
         &self,
         history: &KeyHistory,
-        state: ImportedKey,
+        key_state: KeyImportState,
         pace: &Pace,
     ) -> Result<(), ImportError> {
-        for version in history.versions.iter().take_while(|_| !state.has_tombstone) {
+        for version in history
+            .versions
+            .iter()
+            .take_while(|_| !key_state.has_tombstone)
+        {
             let is_imported = match version.id.is_null() {
-                true => state.null_version >= Some(version.id),
+                true => key_state.null_version >= Some(version.id),
                 false => {
-                    state.has_versions && self.has_local_version(&history.key, version.id).await?
+                    key_state.has_versions
+                        && self.has_local_version(&history.key, version.id).await?
                 }
             };
             if !is_imported {
                 self.copy_version_or_wait(&history.key, *version, pace)
                     .await?;
-            } else if self.is_background_job && !version.is_marker && !state.has_changed_attributes
+            } else if self.is_background_job
+                && !version.is_delete_marker
+                && !key_state.has_changed_attributes
             {
                 self.update_attributes(&history.key, *version).await?;
             }
@@ -66,13 +73,16 @@ impl Import {
     pub(super) async fn pull_on_demand(
         &self,
         history: KeyHistory,
-        state: ImportedKey,
+        key_state: KeyImportState,
         max_wait: Duration,
     ) -> Result<(), ImportError> {
         let deadline = Instant::now() + max_wait;
         let Ok(Ok(permit)) = timeout_at(
             deadline,
-            self.shared.on_demand_pull_permits.clone().acquire_owned(),
+            self.shared_state
+                .on_demand_pull_permits
+                .clone()
+                .acquire_owned(),
         )
         .await
         else {
@@ -81,7 +91,7 @@ impl Import {
         let import = self.clone();
         let task = tokio::spawn(async move {
             let _permit = permit;
-            import.pull_key(&history, state, &Pace::new(None)).await
+            import.pull_key(&history, key_state, &Pace::new(None)).await
         });
         match timeout_at(deadline, task).await {
             Ok(Ok(result)) => result,
@@ -91,21 +101,27 @@ impl Import {
 
     /// Starts a pull without waiting for it. Does nothing if the key is already being pulled or too
     /// many pulls are running. In that case, the background job copies the key later.
-    pub(super) fn pull_early(&self, history: KeyHistory, state: ImportedKey) {
-        let is_running = history.versions.iter().any(|version| {
+    pub(super) fn pull_early(&self, history: KeyHistory, key_state: KeyImportState) {
+        let is_already_being_pulled = history.versions.iter().any(|version| {
             let copy_id = self.copy_id(&history.key, version.id, false);
-            self.shared.copies_in_progress.lock().contains_key(&copy_id)
+            self.shared_state
+                .copies_in_progress
+                .lock()
+                .contains_key(&copy_id)
         });
         let (false, Ok(permit)) = (
-            is_running,
-            self.shared.early_pull_permits.clone().try_acquire_owned(),
+            is_already_being_pulled,
+            self.shared_state
+                .early_pull_permits
+                .clone()
+                .try_acquire_owned(),
         ) else {
             return;
         };
         let import = self.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = import.pull_key(&history, state, &Pace::new(None)).await {
+            if let Err(error) = import.pull_key(&history, key_state, &Pace::new(None)).await {
                 tracing::debug!(%error, "failed to import an object after a client read it; the import job will retry");
             }
         });
@@ -116,8 +132,10 @@ impl Import {
         key: &ObjectKey,
         version_id: VersionId,
     ) -> Result<bool, ImportError> {
-        let view = self.find_local_version(key, version_id.to_ref()).await?;
-        Ok(view.is_some_and(|view| !version_id.is_null() || view.attributes.id >= version_id))
+        let local_version = self.find_local_version(key, version_id.to_ref()).await?;
+        Ok(local_version.is_some_and(|local_version| {
+            !version_id.is_null() || local_version.attributes.id >= version_id
+        }))
     }
 
     async fn copy_version_or_wait(
@@ -135,7 +153,7 @@ impl Import {
                 return Ok(());
             }
         };
-        let client = self.client().await?;
+        let client = self.source_client().await?;
         SourceObject {
             import: self,
             client: &client,
@@ -156,13 +174,18 @@ impl Import {
     }
 
     fn try_claim_copy(&self, copy_id: CopyId) -> Result<CopyClaim<'_>, watch::Receiver<()>> {
-        match self.shared.copies_in_progress.lock().entry(copy_id.clone()) {
+        match self
+            .shared_state
+            .copies_in_progress
+            .lock()
+            .entry(copy_id.clone())
+        {
             Entry::Occupied(entry) => Err(entry.get().clone()),
             Entry::Vacant(entry) => {
                 let (sender, receiver) = watch::channel(());
                 entry.insert(receiver);
                 Ok(CopyClaim {
-                    shared_state: &self.shared,
+                    shared_state: &self.shared_state,
                     copy: copy_id,
                     _done_sender: sender,
                 })

@@ -20,23 +20,23 @@ use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{GroupSelector, OpError};
 use tenfour_types::{Attributes, Body, ETag, Manifest, ObjectKey, VersionRef, Versioning};
 
-const COPY_FIRST_BYTES_MAX: u64 = 1 << 20;
+const SMALL_OBJECT_BYTES_MAX: u64 = 1 << 20;
 /// How long a read waits for a small object's copy before it streams the object from the source.
-const COPY_FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+const SMALL_OBJECT_COPY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Import {
     /// Serves a read that found nothing locally. The caller must already have authorized it.
     ///
     /// Returns `None` if the source has nothing to add to the local bucket, for example because the
     /// object has just been copied. The caller must then repeat the local lookup.
-    pub async fn read(
+    pub async fn read_from_source(
         &self,
         key: &ObjectKey,
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<Option<OpenObject>, ReadError> {
-        let state = self.query_key_state(key).await.map_err(to_read_error)?;
-        if state.has_tombstone || (state.has_versions && version.is_none()) {
+        let key_state = self.query_key_state(key).await.map_err(to_read_error)?;
+        if key_state.has_tombstone || (key_state.has_versions && version.is_none()) {
             return Ok(None);
         }
         let mut history = self
@@ -45,12 +45,12 @@ impl Import {
             .map_err(to_read_error)?;
         let is_requested =
             |candidate: &SourceVersion| version.is_none_or(|version| version.matches(candidate.id));
-        let Some(position) = history.versions.iter().position(is_requested) else {
+        let Some(requested_version_index) = history.versions.iter().position(is_requested) else {
             return Ok(None);
         };
-        history.versions.truncate(position + 1);
-        let source_version = history.versions[position];
-        if source_version.is_marker {
+        history.versions.truncate(requested_version_index + 1);
+        let source_version = history.versions[requested_version_index];
+        if source_version.is_delete_marker {
             let SourceVersion {
                 id, modified_ms, ..
             } = source_version;
@@ -63,10 +63,10 @@ impl Import {
         if range == ReadRange::Head {
             // Copy nothing. Otherwise, a client that sends a HEAD for every key would trigger
             // copies that bypass the background job's rate limit.
-        } else if history.bytes() > COPY_FIRST_BYTES_MAX {
-            self.pull_early(history, state);
+        } else if history.total_bytes() > SMALL_OBJECT_BYTES_MAX {
+            self.pull_early(history, key_state);
         } else if self
-            .pull_on_demand(history, state, COPY_FIRST_TIMEOUT)
+            .pull_on_demand(history, key_state, SMALL_OBJECT_COPY_TIMEOUT)
             .await
             .is_ok()
         {
@@ -80,22 +80,28 @@ impl Import {
     async fn stream_from_source(
         &self,
         key: &ObjectKey,
-        version: SourceVersion,
+        source_version: SourceVersion,
         requested_range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let (size, part_count) = (version.size, version.etag.and_then(|etag| etag.parts));
+        let (size, part_count) = (
+            source_version.size,
+            source_version.etag.and_then(|etag| etag.parts),
+        );
         let (start, end) = requested_range
-            .resolve(size)
+            .to_byte_range(size)
             .ok_or(ReadError::InvalidRange { size })?;
-        let client = self.client().await.map_err(to_read_error)?;
+        let client = self.source_client().await.map_err(to_read_error)?;
         let source_object = SourceObject {
             import: self,
             client: &client,
             key,
-            version,
+            version: source_version,
         };
         let (request, expected_range) = match requested_range {
-            ReadRange::Head => (source_object.request(Method::HEAD), Some((0, size))),
+            ReadRange::Head => (
+                source_object.conditional_request(Method::HEAD),
+                Some((0, size)),
+            ),
             ReadRange::Part(part_number)
                 if !(1..=part_count.unwrap_or(1)).contains(&part_number) =>
             {
@@ -103,14 +109,17 @@ impl Import {
             }
             ReadRange::Part(part_number) if part_count > Some(1) => (
                 source_object
-                    .request(Method::GET)
+                    .conditional_request(Method::GET)
                     .query("partNumber", &part_number.to_string()),
                 None,
             ),
-            _ if (start, end) == (0, size) => (source_object.request(Method::GET), Some((0, size))),
+            _ if (start, end) == (0, size) => (
+                source_object.conditional_request(Method::GET),
+                Some((0, size)),
+            ),
             _ => (
                 source_object
-                    .request(Method::GET)
+                    .conditional_request(Method::GET)
                     .header("range", &format!("bytes={start}-{}", end - 1)),
                 Some((start, end)),
             ),
@@ -121,9 +130,8 @@ impl Import {
             None => expected_range.map(|_| (0, size)),
         };
         let returned_range = returned_range
-            .filter(|returned_range| {
-                returned_range.1 <= size
-                    && expected_range.is_none_or(|expected| expected == *returned_range)
+            .filter(|range| {
+                range.1 <= size && expected_range.is_none_or(|expected| expected == *range)
             })
             .ok_or_else(|| {
                 to_read_error(RemoteError::InvalidResponse(
@@ -141,11 +149,11 @@ impl Import {
         let manifest = Manifest {
             version: IMPORT_SOURCE_COMMAND_ID,
             size,
-            etag: version.etag.unwrap_or(ETag {
+            etag: source_version.etag.unwrap_or(ETag {
                 md5: [0; 16],
                 parts: None,
             }),
-            modified_ms: version.modified_ms,
+            modified_ms: source_version.modified_ms,
             // Report checksums only when returning the whole object. The checksums in a partial
             // response may cover just one part.
             checksums: if returned_range == (0, size) {
@@ -170,10 +178,10 @@ impl Import {
         Ok(OpenObject {
             manifest: Arc::new(manifest),
             attributes: Attributes {
-                id: version.id,
+                id: source_version.id,
                 ..head.attributes
             },
-            version_id: is_local_bucket_versioned.then_some(version.id),
+            version_id: is_local_bucket_versioned.then_some(source_version.id),
             part_count,
             range: returned_range,
             transports: TransportSet::default(),
@@ -193,19 +201,20 @@ impl Import {
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,
-            version: command_id @ IMPORT_SOURCE_COMMAND_ID,
-            version_id: id,
+            version_command_id: command_id @ IMPORT_SOURCE_COMMAND_ID,
+            version_id,
             ..
         } = &mut query
         else {
             return Ok(IndexResponse::ObjectParts(None));
         };
         let key = key.clone();
-        self.import_version(&key, Some(id.to_ref()))
+        self.import_version(&key, Some(version_id.to_ref()))
             .await
             .map_err(AccessError::from)?;
-        if let Some(view) = self.find_local_version(&key, id.to_ref()).await? {
-            (*command_id, *id) = (view.manifest.version, view.attributes.id);
+        if let Some(local_version) = self.find_local_version(&key, version_id.to_ref()).await? {
+            (*command_id, *version_id) =
+                (local_version.manifest.version, local_version.attributes.id);
         }
         self.query_metadata_group(GroupSelector::ForKey(&key), query)
             .await

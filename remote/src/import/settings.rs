@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::checksum::{self, ChecksumHasher};
-use tenfour_types::xml::{element_text, elements, has_complete_root};
+use tenfour_types::xml::{element_contents, element_text, has_complete_root};
 use tenfour_types::{ChecksumKind, Versioning};
 
 /// Describes how to request a bucket setting, and how to tell whether it is configured.
@@ -38,9 +38,9 @@ const fn setting_spec(
     }
 }
 
-const VERSIONING: SettingSpec =
+const VERSIONING_SETTING: SettingSpec =
     setting_spec("versioning", "VersioningConfiguration", "Status", None);
-const OBJECT_LOCK: SettingSpec = setting_spec(
+const OBJECT_LOCK_SETTING: SettingSpec = setting_spec(
     "object-lock",
     "ObjectLockConfiguration",
     "ObjectLockEnabled",
@@ -120,37 +120,43 @@ pub struct S3Bucket<'a> {
 impl S3Bucket<'_> {
     /// Returns whether versioning is enabled or suspended.
     pub async fn is_versioned(&self) -> Result<bool, RemoteError> {
-        Ok(self.get_setting(&VERSIONING).await?.is_some())
+        Ok(self.get_setting(&VERSIONING_SETTING).await?.is_some())
     }
 
     async fn get_setting(&self, setting: &SettingSpec) -> Result<Option<String>, RemoteError> {
-        let text = match self
+        let setting_text = match self
             .client
             .request(Method::GET, self.name, "")
             .query(setting.subresource, "")
             .send()
             .await
         {
-            Ok(response) => response.text().await?,
+            Ok(response) => response.read_text().await?,
             Err(error) if matches!(error.status(), Some(404 | 405 | 501)) => return Ok(None),
             Err(error) => return Err(error),
         };
         let is_configured = match setting.subresource {
-            "policy" => text.trim_start().starts_with('{'),
+            "policy" => setting_text.trim_start().starts_with('{'),
             // Every bucket has one grant, to its owner, so only additional grants count.
-            "acl" => elements(&text, "Grant").count() > 1,
+            "acl" => element_contents(&setting_text, "Grant").count() > 1,
             _ => {
-                has_complete_root(&text, setting.root_element)
+                has_complete_root(&setting_text, setting.root_element)
                     && (setting.required_element.is_empty()
-                        || elements(&text, setting.required_element).next().is_some())
+                        || element_contents(&setting_text, setting.required_element)
+                            .next()
+                            .is_some())
             }
         };
-        Ok(is_configured.then_some(text))
+        Ok(is_configured.then_some(setting_text))
     }
 
-    async fn put_setting(&self, setting: &SettingSpec, text: String) -> Result<(), RemoteError> {
+    async fn put_setting(
+        &self,
+        setting: &SettingSpec,
+        setting_text: String,
+    ) -> Result<(), RemoteError> {
         let mut hasher = ChecksumHasher::new(ChecksumKind::Crc32);
-        hasher.update(text.as_bytes());
+        hasher.update(setting_text.as_bytes());
         let request = self
             .client
             .request(Method::PUT, self.name, "")
@@ -159,7 +165,7 @@ impl S3Bucket<'_> {
                 checksum::header(ChecksumKind::Crc32),
                 &BASE64.encode(hasher.finish().value),
             );
-        request.body(text).send().await.map(drop)
+        request.body(setting_text).send().await.map(drop)
     }
 }
 
@@ -167,8 +173,8 @@ impl S3Bucket<'_> {
 /// (`existing_settings`). Fails if versioning or Object Lock cannot be copied, because the imported
 /// versions depend on them.
 pub async fn copy_settings(
-    source: S3Bucket<'_>,
-    destination: S3Bucket<'_>,
+    source_bucket: S3Bucket<'_>,
+    destination_bucket: S3Bucket<'_>,
     existing_settings: &BucketSettings,
 ) -> Result<Vec<SettingOutcome>, RemoteError> {
     let mut outcomes = Vec::new();
@@ -179,16 +185,16 @@ pub async fn copy_settings(
         });
     };
     let already_set_reason = Some("the destination bucket already has this setting");
-    if let Some(versioning_xml) = source.get_setting(&VERSIONING).await? {
+    if let Some(versioning_xml) = source_bucket.get_setting(&VERSIONING_SETTING).await? {
         let status = element_text(&versioning_xml, "Status").unwrap_or_default();
         if existing_settings.versioning == Versioning::Off {
             let status = tenfour_types::xml::escape(&status);
-            destination.put_setting(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
+            destination_bucket.put_setting(&VERSIONING_SETTING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
         }
         let has_same_status = existing_settings.versioning == Versioning::Off
             || (existing_settings.versioning == Versioning::Enabled) == (status == "Enabled");
         record_outcome(
-            VERSIONING.subresource,
+            VERSIONING_SETTING.subresource,
             already_set_reason.filter(|_| !has_same_status),
         );
         if element_text(&versioning_xml, "MfaDelete").as_deref() == Some("Enabled") {
@@ -197,8 +203,8 @@ pub async fn copy_settings(
                 Some("MFA delete is not supported; use object lock instead"),
             );
         }
-        if elements(&versioning_xml, "ExcludedPrefixes")
-            .chain(elements(&versioning_xml, "ExcludeFolders"))
+        if element_contents(&versioning_xml, "ExcludedPrefixes")
+            .chain(element_contents(&versioning_xml, "ExcludeFolders"))
             .any(|content| content != "false")
         {
             record_outcome(
@@ -209,19 +215,22 @@ pub async fn copy_settings(
             );
         }
     }
-    if let Some(object_lock_xml) = source.get_setting(&OBJECT_LOCK).await? {
+    if let Some(object_lock_xml) = source_bucket.get_setting(&OBJECT_LOCK_SETTING).await? {
         if existing_settings.object_lock.is_none() {
-            destination
-                .put_setting(&OBJECT_LOCK, object_lock_xml)
+            destination_bucket
+                .put_setting(&OBJECT_LOCK_SETTING, object_lock_xml)
                 .await?;
         }
         record_outcome(
-            OBJECT_LOCK.subresource,
+            OBJECT_LOCK_SETTING.subresource,
             already_set_reason.filter(|_| existing_settings.object_lock.is_some()),
         );
     }
     for setting in &OTHER_SETTINGS {
-        let problem = match (source.get_setting(setting).await, setting.skip_reason) {
+        let problem = match (
+            source_bucket.get_setting(setting).await,
+            setting.skip_reason,
+        ) {
             (Ok(None), _) => continue,
             (Err(error), _) if error.is_transient() => return Err(error),
             (Err(error), _) => Some(format!(
@@ -235,9 +244,9 @@ pub async fn copy_settings(
             {
                 already_set_reason.map(str::to_owned)
             }
-            (Ok(Some(text)), None) => match destination.put_setting(setting, text).await {
+            (Ok(Some(text)), None) => match destination_bucket.put_setting(setting, text).await {
                 Ok(()) => None,
-                Err(RemoteError::Status {
+                Err(RemoteError::ErrorResponse {
                     status: 400..=499 | 501,
                     code,
                     message,

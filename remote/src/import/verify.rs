@@ -84,7 +84,10 @@ impl Import {
         should_compare_data: bool,
         on_progress: impl Fn(&ImportComparison),
     ) -> Result<ImportComparison, ImportError> {
-        let (mut comparison, mut scan) = (ImportComparison::default(), SourceScan::all(self, None));
+        let (mut comparison, mut scan) = (
+            ImportComparison::default(),
+            SourceScan::of_all_versions(self, None),
+        );
         // Count before the scan, so that versions imported during the scan do not inflate
         // `only_here`.
         let imported_count = self.count_imported_versions().await?;
@@ -144,7 +147,7 @@ impl Import {
                 comparison.missing += 1;
                 comparison.add_problem(key.clone(), String::new(), error.to_string());
             }
-            if page.end.is_none() {
+            if page.last_entry.is_none() {
                 comparison.only_here = imported_count.saturating_sub(
                     comparison.equal + comparison.different + comparison.different_attributes,
                 );
@@ -171,7 +174,7 @@ impl Import {
                     resume_after = Some((version.key, Some(VersionRef::Id(version.attributes.id))));
                 }
             }
-            if !page.is_truncated || resume_after.is_none() {
+            if !page.has_more || resume_after.is_none() {
                 return Ok(count);
             }
         }
@@ -180,10 +183,13 @@ impl Import {
     async fn compare_version(
         &self,
         key: &ObjectKey,
-        version: SourceVersion,
+        source_version: SourceVersion,
         should_compare_data: bool,
     ) -> Result<VersionComparison, ImportError> {
-        let Some(local_version) = self.find_local_version(key, version.id.to_ref()).await? else {
+        let Some(local_version) = self
+            .find_local_version(key, source_version.id.to_ref())
+            .await?
+        else {
             let has_tombstone = self.query_key_state(key).await?.has_tombstone;
             return Ok(if has_tombstone {
                 VersionComparison::ChangedByClient
@@ -198,16 +204,21 @@ impl Import {
         } = &local_version;
         let outcome = match () {
             () if attributes.id.foreign_id.is_none() => VersionComparison::ChangedByClient,
-            () if attributes.is_marker != version.is_marker => VersionComparison::Different("kind"),
-            () if manifest.size != version.size => VersionComparison::Different("size"),
-            () if version.etag.is_some_and(|etag| etag != manifest.etag) => {
+            () if attributes.is_marker != source_version.is_delete_marker => {
+                VersionComparison::Different("kind")
+            }
+            () if manifest.size != source_version.size => VersionComparison::Different("size"),
+            () if source_version
+                .etag
+                .is_some_and(|etag| etag != manifest.etag) =>
+            {
                 VersionComparison::Different("ETag")
             }
-            () if manifest.modified_ms != version.modified_ms => {
+            () if manifest.modified_ms != source_version.modified_ms => {
                 VersionComparison::Different("time")
             }
-            () if should_compare_data && !version.is_marker => {
-                self.compare_data(key, version).await?
+            () if should_compare_data && !source_version.is_delete_marker => {
+                self.compare_data(key, source_version).await?
             }
             () => VersionComparison::Equal,
         };
@@ -218,16 +229,16 @@ impl Import {
             .object_lock
             .is_some();
         let should_compare_attributes =
-            (should_compare_data || has_object_lock) && !version.is_marker;
+            (should_compare_data || has_object_lock) && !source_version.is_delete_marker;
         if !should_compare_attributes || !matches!(outcome, VersionComparison::Equal) {
             return Ok(outcome);
         }
-        let client = self.client().await?;
+        let client = self.source_client().await?;
         let source_object = SourceObject {
             import: self,
             client: &client,
             key,
-            version,
+            version: source_version,
         };
         let source_attributes = source_object.fetch_head_and_tags().await?.attributes;
         let Some(property) = first_differing_attribute(&source_attributes, attributes) else {
@@ -246,26 +257,26 @@ impl Import {
     async fn compare_data(
         &self,
         key: &ObjectKey,
-        version: SourceVersion,
+        source_version: SourceVersion,
     ) -> Result<VersionComparison, ImportError> {
-        let client = self.client().await?;
+        let client = self.source_client().await?;
         let mut source_response = SourceObject {
             import: self,
             client: &client,
             key,
-            version,
+            version: source_version,
         }
-        .request(Method::GET)
+        .conditional_request(Method::GET)
         .send()
         .await?;
         let source_headers = ObjectHead::parse(&source_response)?.headers;
-        let [mut source_digest, mut local_digest] = [Context::new(&SHA256), Context::new(&SHA256)];
+        let [mut source_hasher, mut local_hasher] = [Context::new(&SHA256), Context::new(&SHA256)];
         while let Some(chunk) = source_response.next_chunk().await? {
-            source_digest.update(&chunk);
+            source_hasher.update(&chunk);
         }
         let mut local_object = self
             .backend
-            .get(self, key, Some(version.id.to_ref()), ReadRange::All)
+            .get(self, key, Some(source_version.id.to_ref()), ReadRange::All)
             .await
             .map_err(OpError::from)?;
         if let Some(encryption) = &local_object.attributes.encryption {
@@ -279,7 +290,7 @@ impl Import {
                 .set_data_key(data_key.map_err(OpError::from)?);
         }
         while let Some(chunk) = local_object.body.next().await {
-            local_digest.update(&chunk.map_err(OpError::from)?);
+            local_hasher.update(&chunk.map_err(OpError::from)?);
         }
         let sorted_headers = |Headers(mut headers): Headers| {
             // Ignore headers that are not object metadata, such as the replication status.
@@ -288,7 +299,7 @@ impl Import {
             headers
         };
         Ok(match () {
-            () if source_digest.finish().as_ref() != local_digest.finish().as_ref() => {
+            () if source_hasher.finish().as_ref() != local_hasher.finish().as_ref() => {
                 VersionComparison::Different("data")
             }
             () if sorted_headers(source_headers)

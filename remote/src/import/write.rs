@@ -18,7 +18,7 @@ use tenfour_types::{ObjectKey, VersionRef, Versioning};
 
 /// How long a client's write or delete waits for the versions that it depends on to be imported. It
 /// is shorter than the read timeouts of S3 SDKs.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
+const IMPORT_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a metadata command needs before it can be committed to a bucket that is being imported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,15 +26,15 @@ pub enum ImportPrerequisite {
     /// The key must not exist at the source.
     AbsentAtSource,
     /// This version must have been imported. `None` means the current version.
-    Version(Option<VersionRef>),
-    /// Like `Version`, but the key also gets a deferred tombstone. Here the tombstone deletes
+    ImportedVersion(Option<VersionRef>),
+    /// Like `ImportedVersion`, but the key also gets a deferred tombstone. Here the tombstone deletes
     /// nothing. It only records that a client has changed the key's tags or Object Lock settings.
     VersionAndDeferredTombstone(Option<VersionRef>),
     /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,
     /// All versions of the key must have been imported. The key also gets a deferred tombstone,
     /// which takes effect if the command deletes a version.
-    HistoryAndTombstone,
+    AllVersionsAndTombstone,
 }
 
 impl ImportPrerequisite {
@@ -46,13 +46,13 @@ impl ImportPrerequisite {
             | IndexCommand::CompleteVersionedUpload { precondition, .. } => match precondition {
                 Precondition::None => None,
                 Precondition::Absent => Some(Self::AbsentAtSource),
-                _ => Some(Self::Version(None)),
+                _ => Some(Self::ImportedVersion(None)),
             },
             IndexCommand::ChangeAttributes {
                 version, change, ..
             } => match change {
                 AttributeChange::Imported { .. } => None,
-                AttributeChange::Grants(_) => Some(Self::Version(*version)),
+                AttributeChange::Grants(_) => Some(Self::ImportedVersion(*version)),
                 _ => Some(Self::VersionAndDeferredTombstone(*version)),
             },
             IndexCommand::DeleteObject {
@@ -62,7 +62,7 @@ impl ImportPrerequisite {
             IndexCommand::DeleteObject { .. }
             | IndexCommand::DeleteVersion {
                 version: Some(_), ..
-            } => Some(Self::HistoryAndTombstone),
+            } => Some(Self::AllVersionsAndTombstone),
             IndexCommand::DeleteVersion {
                 conditions,
                 marker_params,
@@ -70,9 +70,9 @@ impl ImportPrerequisite {
             } => {
                 let is_conditional = *conditions != DeleteConditions::default();
                 match marker_params.versioning {
-                    Versioning::Off if is_conditional => Some(Self::HistoryAndTombstone),
+                    Versioning::Off if is_conditional => Some(Self::AllVersionsAndTombstone),
                     Versioning::Off => Some(Self::Tombstone),
-                    _ => is_conditional.then_some(Self::Version(None)),
+                    _ => is_conditional.then_some(Self::ImportedVersion(None)),
                 }
             }
             _ => None,
@@ -84,16 +84,16 @@ impl ImportPrerequisite {
     /// `authorizer` must check the client's permissions, because adding a tombstone amounts to
     /// deleting a key that has not been imported yet. If the gateway crashes between this call and
     /// the command's commit, the key is either deleted or keeps all its versions.
-    pub async fn add_tombstone(
+    pub async fn add_tombstone_if_needed(
         self,
         backend: &dyn Backend,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
     ) -> Result<(), OpError> {
         let is_deferred = match self {
-            Self::AbsentAtSource | Self::Version(_) => return Ok(()),
+            Self::AbsentAtSource | Self::ImportedVersion(_) => return Ok(()),
             Self::Tombstone => false,
-            Self::VersionAndDeferredTombstone(_) | Self::HistoryAndTombstone => true,
+            Self::VersionAndDeferredTombstone(_) | Self::AllVersionsAndTombstone => true,
         };
         let build_command = |bucket: &AuthorizedBucket, _| IndexCommand::AddImportTombstone {
             bucket: bucket.id,
@@ -109,7 +109,7 @@ impl ImportPrerequisite {
 
 impl Import {
     /// Checks or imports whatever a command needs from the source. The caller must then call
-    /// [`ImportPrerequisite::add_tombstone`] before it commits the command.
+    /// [`ImportPrerequisite::add_tombstone_if_needed`] before it commits the command.
     pub async fn satisfy_prerequisite(
         &self,
         key: &ObjectKey,
@@ -120,19 +120,19 @@ impl Import {
                 Ok(true) => return Err(OpError::PreconditionFailed),
                 result => result.map(drop),
             },
-            ImportPrerequisite::Version(version)
+            ImportPrerequisite::ImportedVersion(version)
             | ImportPrerequisite::VersionAndDeferredTombstone(version) => {
                 self.import_version(key, version).await
             }
-            ImportPrerequisite::HistoryAndTombstone => self.import_all_versions(key).await,
+            ImportPrerequisite::AllVersionsAndTombstone => self.import_all_versions(key).await,
             ImportPrerequisite::Tombstone => Ok(()),
         };
         result.map_err(|error| OpError::from(AccessError::from(error)))
     }
 
     async fn exists_only_at_source(&self, key: &ObjectKey) -> Result<bool, ImportError> {
-        let state = self.query_key_state(key).await?;
-        if state.has_tombstone || state.has_versions {
+        let key_state = self.query_key_state(key).await?;
+        if key_state.has_tombstone || key_state.has_versions {
             return Ok(false);
         }
         Ok(self
@@ -140,7 +140,7 @@ impl Import {
             .await?
             .versions
             .first()
-            .is_some_and(|version| !version.is_marker))
+            .is_some_and(|version| !version.is_delete_marker))
     }
 
     /// Imports a version and all newer versions of its key. `None` means the current version.
@@ -149,33 +149,38 @@ impl Import {
         key: &ObjectKey,
         version: Option<VersionRef>,
     ) -> Result<(), ImportError> {
-        let state = self.query_key_state(key).await?;
+        let key_state = self.query_key_state(key).await?;
         let is_imported = match version {
-            Some(version) if state.has_versions => {
+            Some(version) if key_state.has_versions => {
                 self.find_local_version(key, version).await?.is_some()
             }
-            _ => state.has_versions,
+            _ => key_state.has_versions,
         };
-        if is_imported || state.has_tombstone {
+        if is_imported || key_state.has_tombstone {
             return Ok(());
         }
         let mut history = self.fetch_source_history(key).await?;
-        let position = history
+        let requested_version_index = history
             .versions
             .iter()
             .position(|candidate| version.is_none_or(|version| version.matches(candidate.id)));
         history
             .versions
-            .truncate(position.map_or(0, |position| position + 1));
-        self.pull_on_demand(history, state, FETCH_TIMEOUT).await
+            .truncate(requested_version_index.map_or(0, |position| position + 1));
+        self.pull_on_demand(history, key_state, IMPORT_WAIT_TIMEOUT)
+            .await
     }
 
     async fn import_all_versions(&self, key: &ObjectKey) -> Result<(), ImportError> {
-        let state = self.query_key_state(key).await?;
-        if state.has_tombstone {
+        let key_state = self.query_key_state(key).await?;
+        if key_state.has_tombstone {
             return Ok(());
         }
-        self.pull_on_demand(self.fetch_source_history(key).await?, state, FETCH_TIMEOUT)
-            .await
+        self.pull_on_demand(
+            self.fetch_source_history(key).await?,
+            key_state,
+            IMPORT_WAIT_TIMEOUT,
+        )
+        .await
     }
 }

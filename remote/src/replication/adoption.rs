@@ -8,7 +8,7 @@
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
-use super::source::Source;
+use super::source::SourceBucket;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use md5::{Digest as _, Md5};
 use tenfour_metadata_client::api::index::replication::Task;
@@ -18,13 +18,13 @@ use tenfour_types::{Headers, Manifest};
 /// Whether `candidate`, a version at the destination, has the same data and user metadata as the
 /// local version that `manifest` describes.
 pub(super) async fn is_replica(
-    source: &Source,
+    local_source: &SourceBucket,
     destination_bucket: &DestinationBucket,
     task: &Task,
     manifest: &Manifest,
     candidate: &ListedVersion,
 ) -> Result<bool, ReplicationFailure> {
-    if candidate.is_marker || candidate.size != manifest.size {
+    if candidate.is_delete_marker || candidate.size != manifest.size {
         return Ok(false);
     }
     let candidate_request = |method| {
@@ -50,7 +50,9 @@ pub(super) async fn is_replica(
     while let Some(chunk) = response.next_chunk().await? {
         candidate_hash.update(chunk);
     }
-    let (mut original_object, _permit) = source.read(task, 0, manifest.size).await?;
+    let (mut original_object, _permit) = local_source
+        .open_decrypted_range(task, 0, manifest.size)
+        .await?;
     while let Some(chunk) = original_object.body.next().await {
         original_hash.update(chunk?);
     }
@@ -60,10 +62,11 @@ pub(super) async fn is_replica(
 /// Whether `candidate` has all the user metadata values of `original`. Names are ignored, because
 /// some stores rewrite them. Empty values are ignored, because some stores drop them.
 fn contains_user_metadata(candidate: &Headers, original: &Headers) -> bool {
-    metadata_values(original).all(|value| metadata_values(candidate).any(|other| other == value))
+    user_metadata_values(original)
+        .all(|value| user_metadata_values(candidate).any(|other| other == value))
 }
 
-fn metadata_values(headers: &Headers) -> impl Iterator<Item = &str> {
+fn user_metadata_values(headers: &Headers) -> impl Iterator<Item = &str> {
     headers
         .0
         .iter()
@@ -78,16 +81,16 @@ mod tests {
 
     #[test]
     fn metadata_is_compared_by_value() {
-        let headers = |entries: [(&str, &str); 2]| {
+        let make_headers = |entries: [(&str, &str); 2]| {
             let to_header = |(name, value): (&str, &str)| {
                 (format!("{USER_METADATA_PREFIX}{name}"), value.to_owned())
             };
             Headers(entries.map(to_header).to_vec())
         };
-        let original = headers([("run_id", "7"), ("note", "")]);
-        let rewritten = headers([("run-id", "7"), ("added", "by the store")]);
-        let other = headers([("run_id", "8"), ("note", "")]);
+        let original = make_headers([("run_id", "7"), ("note", "")]);
+        let rewritten = make_headers([("run-id", "7"), ("added", "by the store")]);
+        let different_value = make_headers([("run_id", "8"), ("note", "")]);
         assert!(contains_user_metadata(&rewritten, &original));
-        assert!(!contains_user_metadata(&other, &original));
+        assert!(!contains_user_metadata(&different_value, &original));
     }
 }

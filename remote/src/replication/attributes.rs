@@ -23,7 +23,7 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
 
 /// Gives the replica `version_id` the `desired` attributes. `replica_head` holds the replica's
 /// current metadata.
-pub(super) async fn update(
+pub(super) async fn update_replica_attributes(
     destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),
     replica_head: &ObjectHead,
@@ -37,12 +37,12 @@ pub(super) async fn update(
     };
     if !desired.tags.is_empty() {
         // Valid tags have no characters that XML would need to escape.
-        let to_xml = |(name, value): &(String, String)| {
+        let tag_to_xml = |(name, value): &(String, String)| {
             format!("<Tag><Key>{name}</Key><Value>{value}</Value></Tag>")
         };
-        let tag_elements: String = desired.tags.iter().map(to_xml).collect();
-        let document = format!("<Tagging><TagSet>{tag_elements}</TagSet></Tagging>");
-        send_xml(subresource_request(Method::PUT, "tagging"), document).await?;
+        let tag_elements: String = desired.tags.iter().map(tag_to_xml).collect();
+        let tagging_xml = format!("<Tagging><TagSet>{tag_elements}</TagSet></Tagging>");
+        send_xml(subresource_request(Method::PUT, "tagging"), tagging_xml).await?;
     } else if replica_head.has_tags {
         subresource_request(Method::DELETE, "tagging")
             .send()
@@ -50,8 +50,12 @@ pub(super) async fn update(
     }
     if desired.hold_was_set && desired.legal_hold != replica_head.attributes.legal_hold {
         let status = legal_hold_status(desired.legal_hold);
-        let document = format!("<LegalHold><Status>{status}</Status></LegalHold>");
-        send_xml(subresource_request(Method::PUT, "legal-hold"), document).await?;
+        let legal_hold_xml = format!("<LegalHold><Status>{status}</Status></LegalHold>");
+        send_xml(
+            subresource_request(Method::PUT, "legal-hold"),
+            legal_hold_xml,
+        )
+        .await?;
     }
     let (old_retention, new_retention) = (
         active_retention(&replica_head.attributes),
@@ -62,13 +66,13 @@ pub(super) async fn update(
     // A store other than tenfour applies its bucket's default retention to replicas. Keep that
     // retention if the original has none.
     let should_keep_default_retention =
-        new_retention.is_none() && !destination_bucket.keeps_identity();
+        new_retention.is_none() && !destination_bucket.keeps_version_identity();
     if old_retention.map(truncate_to_seconds) == new_retention.map(truncate_to_seconds)
         || should_keep_default_retention
     {
         return Ok(());
     }
-    let mut subresource_request = subresource_request(Method::PUT, "retention");
+    let mut retention_request = subresource_request(Method::PUT, "retention");
     if let Some(old_retention) =
         old_retention.filter(|retention| retention.mode == RetentionMode::Governance)
         && new_retention.is_none_or(|new_retention| {
@@ -76,8 +80,7 @@ pub(super) async fn update(
                 || new_retention.until_ms < old_retention.until_ms
         })
     {
-        subresource_request =
-            subresource_request.header("x-amz-bypass-governance-retention", "true");
+        retention_request = retention_request.header("x-amz-bypass-governance-retention", "true");
     }
     let retention_elements =
         new_retention.map_or_else(String::new, |Retention { mode, until_ms }| {
@@ -85,13 +88,13 @@ pub(super) async fn update(
             format!("<Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate>")
         });
     send_xml(
-        subresource_request,
+        retention_request,
         format!("<Retention>{retention_elements}</Retention>"),
     )
     .await
 }
 
-async fn send_xml(request: Request<'_>, document: String) -> Result<(), RemoteError> {
-    let request = request.header("content-md5", &BASE64.encode(Md5::digest(&document)));
-    request.body(document).send().await.map(drop)
+async fn send_xml(request: Request<'_>, xml: String) -> Result<(), RemoteError> {
+    let request = request.header("content-md5", &BASE64.encode(Md5::digest(&xml)));
+    request.body(xml).send().await.map(drop)
 }

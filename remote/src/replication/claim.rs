@@ -7,7 +7,7 @@
 //! - the id of the key's newest version at the destination before the attempt.
 
 use super::failure::ReplicationFailure;
-use super::source::Source;
+use super::source::SourceBucket;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::replication::{Attempt, Task, TaskChange};
 use tenfour_ops::now_ms;
@@ -21,7 +21,7 @@ const CLAIM_DURATION: Duration = Duration::from_secs(15);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 
 pub(super) struct Claim<'a> {
-    source: &'a Source,
+    source: &'a SourceBucket,
     task: &'a Task,
     /// The claim as stored in the task. The mutex is held while a change is committed, so that
     /// changes apply in order.
@@ -32,15 +32,18 @@ pub(super) struct Claim<'a> {
 /// other gateways. Two local workers can have tasks for the same key while its metadata Raft group
 /// is being split.
 pub(super) struct KeyLock<'a> {
-    source: &'a Source,
+    source: &'a SourceBucket,
     bucket_and_key: (BucketId, ObjectKey),
 }
 
 impl<'a> KeyLock<'a> {
-    pub(super) fn try_acquire(source: &'a Source, task: &Task) -> Result<Self, ReplicationFailure> {
-        let bucket_and_key = (source.bucket, task.key.clone());
+    pub(super) fn try_acquire(
+        source: &'a SourceBucket,
+        task: &Task,
+    ) -> Result<Self, ReplicationFailure> {
+        let bucket_and_key = (source.bucket_id, task.key.clone());
         if !source
-            .shared
+            .shared_state
             .locked_keys
             .lock()
             .insert(bucket_and_key.clone())
@@ -57,7 +60,7 @@ impl<'a> KeyLock<'a> {
 impl Drop for KeyLock<'_> {
     fn drop(&mut self) {
         self.source
-            .shared
+            .shared_state
             .locked_keys
             .lock()
             .remove(&self.bucket_and_key);
@@ -66,7 +69,10 @@ impl Drop for KeyLock<'_> {
 
 impl<'a> Claim<'a> {
     /// Fails if another gateway holds an unexpired claim on the task.
-    pub(super) fn check_available(source: &Source, task: &Task) -> Result<(), ReplicationFailure> {
+    pub(super) fn check_available(
+        source: &SourceBucket,
+        task: &Task,
+    ) -> Result<(), ReplicationFailure> {
         match &task.attempt {
             Some(attempt)
                 if attempt.holder_lease != source.host().lease_id()
@@ -79,7 +85,7 @@ impl<'a> Claim<'a> {
     }
 
     pub(super) async fn acquire(
-        source: &'a Source,
+        source: &'a SourceBucket,
         task: &'a Task,
         previous_newest_id: Option<String>,
     ) -> Result<Self, ReplicationFailure> {
@@ -94,7 +100,7 @@ impl<'a> Claim<'a> {
         };
         let change = TaskChange::Claim {
             revision: Some(task.revision),
-            expected: task.attempt.clone(),
+            expected_attempt: task.attempt.clone(),
             attempt: attempt.clone(),
         };
         source.change_task(task, change).await?;
@@ -112,7 +118,7 @@ impl<'a> Claim<'a> {
 
     /// Renews the claim periodically, and returns only when a renewal fails. The caller must then
     /// stop sending the version.
-    pub(super) async fn keep(&self) -> ReplicationFailure {
+    pub(super) async fn keep_renewing(&self) -> ReplicationFailure {
         loop {
             sleep(RENEWAL_INTERVAL.scaled()).await;
             if let Err(failure) = self.renew(None).await {
@@ -130,7 +136,7 @@ impl<'a> Claim<'a> {
         }
         let change = TaskChange::Claim {
             revision: None,
-            expected: expected_attempt,
+            expected_attempt,
             attempt: attempt.clone(),
         };
         self.source.change_task(self.task, change).await

@@ -11,7 +11,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::replication::replica::{FINGERPRINT_HEADER, bucket_fingerprint};
-use tenfour_ops::replication::{DestinationCheck, ReplicationDestination};
+use tenfour_ops::replication::{DestinationValidator, ReplicationDestination};
 use tenfour_types::xml::element_text;
 
 pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
@@ -35,13 +35,13 @@ pub(super) enum VersionLookup {
 
 impl DestinationBucket {
     pub(super) async fn open(
-        clients: &RemoteClientCache,
+        remote_clients: &RemoteClientCache,
         key_manager: &KeyManager,
         config: &Config,
         destination: &ReplicationDestination,
     ) -> Result<Self, RemoteError> {
-        let client = clients
-            .get(key_manager, config, &destination.remote)
+        let client = remote_clients
+            .get_or_create(key_manager, config, &destination.remote)
             .await?;
         let headers = require_versioning(&client, &destination.bucket).await?;
         let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
@@ -61,13 +61,13 @@ impl DestinationBucket {
     }
 
     /// Whether the store would silently write `key` under another name.
-    pub(super) fn renames_key(&self, key: &str) -> bool {
+    pub(super) fn would_rename_key(&self, key: &str) -> bool {
         self.is_minio && (key.starts_with('/') || key.ends_with("__XLDIR__"))
     }
 
     /// Whether replicas keep the original's version id, modification time and ETag. Only a tenfour
     /// destination supports this.
-    pub(super) fn keeps_identity(&self) -> bool {
+    pub(super) fn keeps_version_identity(&self) -> bool {
         self.fingerprint.is_some()
     }
 
@@ -101,7 +101,7 @@ impl DestinationBucket {
         }
     }
 
-    pub(super) async fn newest_version(
+    pub(super) async fn fetch_newest_version(
         &self,
         key: &str,
     ) -> Result<Option<ListedVersion>, RemoteError> {
@@ -140,7 +140,7 @@ async fn require_versioning(client: &RemoteClient, bucket: &str) -> Result<Heade
     let request = client.request(Method::GET, bucket, "");
     let response = request.query("versioning", "").send().await?;
     let headers = response.headers.clone();
-    if element_text(&response.text().await?, "Status").as_deref() != Some("Enabled") {
+    if element_text(&response.read_text().await?, "Status").as_deref() != Some("Enabled") {
         return Err(RemoteError::Configuration(
             "the destination bucket must have versioning enabled".to_owned(),
         ));
@@ -151,7 +151,7 @@ async fn require_versioning(client: &RemoteClient, bucket: &str) -> Result<Heade
 /// Validates the destination named in a PutBucketReplication request.
 pub struct DestinationChecker {
     pub metadata: Metadata,
-    pub keys: Arc<KeyManager>,
+    pub key_manager: Arc<KeyManager>,
 }
 
 impl DestinationChecker {
@@ -163,7 +163,7 @@ impl DestinationChecker {
         let config = self.metadata.config();
         let destination_bucket = DestinationBucket::open(
             &RemoteClientCache::default(),
-            &self.keys,
+            &self.key_manager,
             &config,
             destination,
         )
@@ -190,7 +190,7 @@ impl DestinationChecker {
 }
 
 #[async_trait::async_trait]
-impl DestinationCheck for DestinationChecker {
+impl DestinationValidator for DestinationChecker {
     async fn check(
         &self,
         source_bucket: &Bucket,

@@ -46,8 +46,8 @@ impl ReplicationFailure {
 impl From<RemoteError> for ReplicationFailure {
     fn from(error: RemoteError) -> Self {
         match &error {
-            RemoteError::Status { status: 412, .. } => Self::replica_rejected(),
-            RemoteError::Status {
+            RemoteError::ErrorResponse { status: 412, .. } => Self::replica_rejected(),
+            RemoteError::ErrorResponse {
                 status: 400 | 411 | 413 | 501,
                 code,
                 ..
@@ -68,13 +68,15 @@ impl From<OpError> for ReplicationFailure {
             }
             // These errors are caused by the gateway or its key management service, not by this
             // version. They affect all encrypted versions until an operator fixes the cause.
-            OpError::Key(
+            OpError::EncryptionKey(
                 KeyError::Unavailable(_)
                 | KeyError::DeniedByService(_)
                 | KeyError::NoMasterKey
                 | KeyError::WrongMasterKey(_),
             ) => Self::Temporary(reason),
-            OpError::Key(_) | OpError::Read(ReadError::Undecryptable(_)) => Self::Permanent(reason),
+            OpError::EncryptionKey(_) | OpError::Read(ReadError::Undecryptable(_)) => {
+                Self::Permanent(reason)
+            }
             _ => Self::Temporary(reason),
         }
     }
@@ -111,7 +113,7 @@ mod tests {
     fn key_errors_of_a_misconfigured_gateway_are_temporary() {
         let is_permanent = |error| {
             matches!(
-                ReplicationFailure::from(OpError::Key(error)),
+                ReplicationFailure::from(OpError::EncryptionKey(error)),
                 ReplicationFailure::Permanent(_)
             )
         };
@@ -124,7 +126,7 @@ mod tests {
     fn only_errors_about_the_version_are_permanent() {
         let is_permanent = |status, code: &str| {
             let (code, message) = (code.to_owned(), String::new());
-            let error = RemoteError::Status {
+            let error = RemoteError::ErrorResponse {
                 status,
                 code,
                 message,

@@ -4,15 +4,15 @@
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
-use super::source::{SharedReplicationState, Source};
-use super::transfer::Transfer;
+use super::source::{SharedReplicationState, SourceBucket};
+use super::transfer::VersionTransfer;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::index::replication::{
-    QueueChange, ReplicationBacklog, TaskState, TaskView,
+    QueueChange, ReplicationBacklog, TaskState, TaskWithDestinationIds,
 };
 use tenfour_ops::replication::ReplicationConfig;
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, Scaled as _};
@@ -35,8 +35,8 @@ const ERROR_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 type KeyTransferResult = Result<(), ReplicationFailure>;
 
 pub(super) struct QueueWorker {
-    source: Source,
-    group: MetaGroupId,
+    source: SourceBucket,
+    group_id: MetaGroupId,
     backlog: ReplicationBacklog,
     /// The destination bucket, and the time at which its versioning status must be checked again.
     cached_destination: Option<(Arc<DestinationBucket>, Instant)>,
@@ -49,18 +49,18 @@ pub(super) struct QueueWorker {
 
 impl QueueWorker {
     pub(super) fn new(
-        shared: Arc<SharedReplicationState>,
-        group: MetaGroupId,
+        shared_state: Arc<SharedReplicationState>,
+        group_id: MetaGroupId,
         bucket_id: BucketId,
         backlog: ReplicationBacklog,
     ) -> Self {
         let previous_worker_error = Some(backlog.error.clone()).filter(|error| !error.is_empty());
         Self {
-            source: Source {
-                shared,
-                bucket: bucket_id,
+            source: SourceBucket {
+                shared_state,
+                bucket_id,
             },
-            group,
+            group_id,
             backlog,
             cached_destination: None,
             transfers: JoinSet::new(),
@@ -72,9 +72,9 @@ impl QueueWorker {
 
     /// Sends queued versions until the queue is empty, or the bucket is no longer replicated.
     pub(super) async fn run(mut self) {
-        let mut cursor = None;
+        let mut queue_cursor = None;
         loop {
-            match self.process_next_page(&mut cursor).await {
+            match self.process_next_page(&mut queue_cursor).await {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => {
@@ -88,9 +88,9 @@ impl QueueWorker {
     /// Starts sending the next page of tasks. Returns whether there may be more work.
     async fn process_next_page(
         &mut self,
-        cursor: &mut Option<Vec<u8>>,
+        queue_cursor: &mut Option<Vec<u8>>,
     ) -> Result<bool, MetadataError> {
-        let (metadata, bucket_id) = (self.source.host().metadata().clone(), self.source.bucket);
+        let (metadata, bucket_id) = (self.source.host().metadata().clone(), self.source.bucket_id);
         let config = metadata.config();
         let Some(replication_config) =
             ReplicationConfig::from_settings(&config.bucket_settings(bucket_id))
@@ -106,7 +106,7 @@ impl QueueWorker {
             );
             let change = QueueChange::Scan { scan, now_ms };
             match metadata
-                .change_replication_queue(self.group, config.version, bucket_id, change)
+                .change_replication_queue(self.group_id, config.version, bucket_id, change)
                 .await?
             {
                 Ok(IndexSuccess::Scanned { is_finished: true }) => {
@@ -127,10 +127,15 @@ impl QueueWorker {
         while let Some(result) = self.transfers.try_join_next_with_id() {
             self.record_transfer_result(result);
         }
-        self.report_error().await?;
-        let is_first_page = cursor.is_none();
+        self.publish_last_error().await?;
+        let is_first_page = queue_cursor.is_none();
         let (page, group_config_version) = metadata
-            .replication_tasks(self.group, bucket_id, TaskState::Pending, cursor.clone())
+            .replication_tasks(
+                self.group_id,
+                bucket_id,
+                TaskState::Pending,
+                queue_cursor.clone(),
+            )
             .await?;
         // If the group has seen a newer configuration than `config`, the page may hold tasks for
         // another destination or for other rules. Start over if the bucket's replication settings
@@ -143,17 +148,17 @@ impl QueueWorker {
         }
         if is_first_page
             && page.tasks.is_empty()
-            && page.next.is_none()
+            && page.next_cursor.is_none()
             && self.transfers.is_empty()
         {
             return Ok(false);
         }
         let Some(destination_bucket) = self.open_destination(&replication_config).await else {
-            self.report_error().await?;
+            self.publish_last_error().await?;
             sleep(RETRY_DELAY.scaled()).await;
             return Ok(true);
         };
-        let mut tasks_by_key = BTreeMap::<ObjectKey, Vec<TaskView>>::new();
+        let mut tasks_by_key = BTreeMap::<ObjectKey, Vec<TaskWithDestinationIds>>::new();
         for task_view in page.tasks {
             tasks_by_key
                 .entry(task_view.task.key.clone())
@@ -163,25 +168,25 @@ impl QueueWorker {
         for key in self.keys_in_flight.values() {
             tasks_by_key.remove(key);
         }
-        let is_idle = tasks_by_key.is_empty() && page.next.is_none();
+        let has_nothing_to_start = tasks_by_key.is_empty() && page.next_cursor.is_none();
         for (key, task_views) in tasks_by_key {
             while self.transfers.len() >= KEYS_IN_FLIGHT_MAX {
                 self.wait_for_transfer().await;
-                self.report_error().await?;
+                self.publish_last_error().await?;
             }
-            let transfer = send_key(
+            let transfer_future = send_key_versions(
                 self.source.clone(),
                 destination_bucket.clone(),
                 replication_config.clone(),
                 task_views,
             );
             self.keys_in_flight
-                .insert(self.transfers.spawn(transfer).id(), key);
+                .insert(self.transfers.spawn(transfer_future).id(), key);
         }
-        *cursor = page.next;
-        if is_idle && self.transfers.is_empty() {
+        *queue_cursor = page.next_cursor;
+        if has_nothing_to_start && self.transfers.is_empty() {
             sleep(POLL_INTERVAL.scaled()).await;
-        } else if is_idle {
+        } else if has_nothing_to_start {
             let _ = timeout(POLL_INTERVAL.scaled(), self.wait_for_transfer()).await;
         }
         Ok(true)
@@ -194,13 +199,13 @@ impl QueueWorker {
     }
 
     fn record_transfer_result(&mut self, result: Result<(task::Id, KeyTransferResult), JoinError>) {
-        let (task_id, result) = result.unwrap_or_else(|error| {
+        let (tokio_task_id, result) = result.unwrap_or_else(|error| {
             (
                 error.id(),
                 Err(ReplicationFailure::Temporary(error.to_string())),
             )
         });
-        let key = self.keys_in_flight.remove(&task_id);
+        let key = self.keys_in_flight.remove(&tokio_task_id);
         match (result, key) {
             (Err(ReplicationFailure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
@@ -231,9 +236,17 @@ impl QueueWorker {
         {
             return Some(destination_bucket.clone());
         }
-        let (shared, destination) = (&self.source.shared, &replication_config.destination);
-        let (key_manager, config) = (shared.host.keys(), shared.host.config());
-        match DestinationBucket::open(&shared.clients, &key_manager, &config, destination).await {
+        let (shared_state, destination) =
+            (&self.source.shared_state, &replication_config.destination);
+        let (key_manager, config) = (shared_state.host.keys(), shared_state.host.config());
+        match DestinationBucket::open(
+            &shared_state.remote_clients,
+            &key_manager,
+            &config,
+            destination,
+        )
+        .await
+        {
             Ok(destination_bucket) => {
                 let destination_bucket = Arc::new(destination_bucket);
                 self.cached_destination = Some((
@@ -251,7 +264,7 @@ impl QueueWorker {
 
     /// Stores the last error with the bucket's `ReplicationBacklog` in the metadata group, so that
     /// the replication status shows it. Stores at most one update per `ERROR_UPDATE_INTERVAL`.
-    async fn report_error(&mut self) -> Result<(), MetadataError> {
+    async fn publish_last_error(&mut self) -> Result<(), MetadataError> {
         let error = self
             .last_error
             .as_ref()
@@ -262,16 +275,16 @@ impl QueueWorker {
         if error == self.backlog.error || self.error_reported_at.is_some_and(is_recent) {
             return Ok(());
         }
-        let (metadata, bucket_id) = (self.source.host().metadata(), self.source.bucket);
+        let (metadata, bucket_id) = (self.source.host().metadata(), self.source.bucket_id);
         if self.backlog.error.is_empty() {
-            tracing::warn!(bucket_id = bucket_id.0, group = %self.group, %error, "failed to replicate a bucket to its destination; will retry");
+            tracing::warn!(bucket_id = bucket_id.0, group = %self.group_id, %error, "failed to replicate a bucket to its destination; will retry");
         }
         let (config_version, change) = (
             metadata.config().version,
             QueueChange::SetError(error.clone()),
         );
         if metadata
-            .change_replication_queue(self.group, config_version, bucket_id, change)
+            .change_replication_queue(self.group_id, config_version, bucket_id, change)
             .await?
             .is_ok()
         {
@@ -283,17 +296,17 @@ impl QueueWorker {
 
 /// Sends a key's versions, oldest first. Stops at the first version that stays pending, so that no
 /// newer version overtakes it.
-async fn send_key(
-    source: Source,
+async fn send_key_versions(
+    source: SourceBucket,
     destination_bucket: Arc<DestinationBucket>,
     replication_config: Arc<ReplicationConfig>,
-    task_views: Vec<TaskView>,
+    task_views: Vec<TaskWithDestinationIds>,
 ) -> KeyTransferResult {
     for task_view in &task_views {
-        let transfer = Transfer {
+        let transfer = VersionTransfer {
             source: &source,
             destination_bucket: &destination_bucket,
-            config: &replication_config,
+            replication_config: &replication_config,
             task_view,
         };
         if let Err(failure) = Box::pin(transfer.replicate_and_record()).await {

@@ -24,11 +24,11 @@ const TRANSFERS_MAX: usize = 256;
 const SEND_BUDGET_MIB: u32 = 96;
 /// Maximum amount of `SEND_BUDGET_MIB` that one request body reserves. However large the body is,
 /// reading it holds only a few erasure-coded stripes in memory.
-const BODY_CHARGE_MIB_MAX: u32 = 24;
+const BODY_RESERVATION_MIB_MAX: u32 = 24;
 
 /// What replication needs from the gateway in which it runs.
 #[async_trait::async_trait]
-pub trait Host: Backend {
+pub trait ReplicationHost: Backend {
     fn metadata(&self) -> &Metadata;
     fn lease_id(&self) -> LeaseId;
     /// Returns the metadata Raft groups whose background jobs are assigned to this gateway.
@@ -37,18 +37,18 @@ pub trait Host: Backend {
 
 /// The state that all replication queue workers of a gateway share.
 pub(super) struct SharedReplicationState {
-    pub(super) host: Arc<dyn Host>,
-    pub(super) clients: RemoteClientCache,
+    pub(super) host: Arc<dyn ReplicationHost>,
+    pub(super) remote_clients: RemoteClientCache,
     pub(super) transfer_permits: Semaphore,
     pub(super) locked_keys: Mutex<HashSet<(BucketId, ObjectKey)>>,
     send_budget_permits: Semaphore,
 }
 
 impl SharedReplicationState {
-    pub(super) fn new(host: Arc<dyn Host>) -> Self {
+    pub(super) fn new(host: Arc<dyn ReplicationHost>) -> Self {
         Self {
             host,
-            clients: RemoteClientCache::default(),
+            remote_clients: RemoteClientCache::default(),
             transfer_permits: Semaphore::new(TRANSFERS_MAX),
             locked_keys: Mutex::default(),
             send_budget_permits: Semaphore::new(SEND_BUDGET_MIB as usize),
@@ -59,24 +59,24 @@ impl SharedReplicationState {
 /// A local bucket that is being replicated. Replication reads it without checking its access
 /// policies.
 #[derive(Clone)]
-pub(super) struct Source {
-    pub(super) shared: Arc<SharedReplicationState>,
-    pub(super) bucket: BucketId,
+pub(super) struct SourceBucket {
+    pub(super) shared_state: Arc<SharedReplicationState>,
+    pub(super) bucket_id: BucketId,
 }
 
-impl Authorize for Source {
+impl Authorize for SourceBucket {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let bucket = config.bucket_by_id(self.bucket);
+        let bucket = config.bucket_by_id(self.bucket_id);
         bucket.cloned().ok_or(AccessError::NoSuchBucket)
     }
 }
 
-impl Source {
-    pub(super) fn host(&self) -> &dyn Host {
-        &*self.shared.host
+impl SourceBucket {
+    pub(super) fn host(&self) -> &dyn ReplicationHost {
+        &*self.shared_state.host
     }
 
-    pub(super) async fn open(
+    pub(super) async fn open_version(
         &self,
         task: &Task,
         range: ReadRange,
@@ -107,34 +107,36 @@ impl Source {
 
     /// Opens `size` bytes of the task's version at `offset`, decrypted if necessary. Also returns a
     /// permit from the memory budget, which the caller must hold while reading.
-    pub(super) async fn read(
+    pub(super) async fn open_decrypted_range(
         &self,
         task: &Task,
         offset: u64,
         size: u64,
     ) -> Result<(OpenObject, Option<SemaphorePermit<'_>>), ReplicationFailure> {
-        let charge_mib = size.div_ceil(1 << 20).min(BODY_CHARGE_MIB_MAX.into()) as u32;
+        let reservation_mib = size.div_ceil(1 << 20).min(BODY_RESERVATION_MIB_MAX.into()) as u32;
         let permit = self
-            .shared
+            .shared_state
             .send_budget_permits
-            .acquire_many(charge_mib)
+            .acquire_many(reservation_mib)
             .await
             .ok();
         let mut object = self
-            .open(task, ReadRange::From(offset, Some(offset + size)))
+            .open_version(task, ReadRange::From(offset, Some(offset + size)))
             .await?;
         if let Some(encryption) = object.attributes.encryption.clone() {
             let (key_manager, config) = (self.host().keys(), self.host().config());
             let data_key = key_manager
                 .unwrap_data_key(&config, &encryption, None)
                 .await;
-            object.body.set_data_key(data_key.map_err(OpError::Key)?);
+            object
+                .body
+                .set_data_key(data_key.map_err(OpError::EncryptionKey)?);
         }
         Ok((object, permit))
     }
 
     /// Returns all parts of a multipart version.
-    pub(super) async fn parts(
+    pub(super) async fn list_parts(
         &self,
         task: &Task,
         manifest: &Manifest,
@@ -145,13 +147,16 @@ impl Source {
             let build_query = |bucket: &AuthorizedBucket| IndexQuery::ObjectParts {
                 bucket: bucket.id,
                 key: task.key.clone(),
-                version: manifest.version,
+                version_command_id: manifest.version,
                 version_id: task.version,
-                after: last_part_number,
+                after_part_number: last_part_number,
                 limit: LIST_KEYS_MAX as u32,
             };
-            let group = GroupSelector::ForKey(&task.key);
-            let response = self.host().query(self, group, &build_query).await?;
+            let group_selector = GroupSelector::ForKey(&task.key);
+            let response = self
+                .host()
+                .query(self, group_selector, &build_query)
+                .await?;
             let IndexResponse::ObjectParts(page) = response else {
                 return Err(OpError::unexpected_response("ObjectParts"));
             };
@@ -169,7 +174,7 @@ impl Source {
         change: TaskChange,
     ) -> Result<(), ReplicationFailure> {
         let metadata = self.host().metadata();
-        let group = metadata.group_of(self.bucket, &task.key);
+        let group_id = metadata.group_of(self.bucket_id, &task.key);
         let change = QueueChange::Task {
             key: task.key.clone(),
             version: task.version,
@@ -177,7 +182,7 @@ impl Source {
         };
         let config_version = metadata.config().version;
         metadata
-            .change_replication_queue(group, config_version, self.bucket, change)
+            .change_replication_queue(group_id, config_version, self.bucket_id, change)
             .await??;
         Ok(())
     }

@@ -15,13 +15,15 @@ use super::attributes::{self, active_retention};
 use super::claim::{Claim, KeyLock};
 use super::destination::{DestinationBucket, VERSION_ID_HEADER, VersionLookup};
 use super::failure::ReplicationFailure;
-use super::source::Source;
+use super::source::SourceBucket;
 use super::upload::ReplicaUpload;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
-use tenfour_metadata_client::api::index::replication::{TaskChange, TaskView};
+use tenfour_metadata_client::api::index::replication::{TaskChange, TaskWithDestinationIds};
 use tenfour_ops::attributes::join_attributes;
-use tenfour_ops::encryption::request_headers::{CONTEXT_HEADER, KEY_ID_HEADER, SSE_METHOD_HEADER};
+use tenfour_ops::encryption::request_headers::{
+    ENCRYPTION_CONTEXT_HEADER, KMS_KEY_ID_HEADER, SSE_METHOD_HEADER,
+};
 use tenfour_ops::encryption::response_headers::context_header;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::identity::VersionIdentity;
@@ -44,19 +46,19 @@ enum OriginalVersion {
     },
 }
 
-pub(super) struct Transfer<'a> {
-    pub(super) source: &'a Source,
+pub(super) struct VersionTransfer<'a> {
+    pub(super) source: &'a SourceBucket,
     pub(super) destination_bucket: &'a DestinationBucket,
-    pub(super) config: &'a ReplicationConfig,
-    pub(super) task_view: &'a TaskView,
+    pub(super) replication_config: &'a ReplicationConfig,
+    pub(super) task_view: &'a TaskWithDestinationIds,
 }
 
-impl Transfer<'_> {
+impl VersionTransfer<'_> {
     /// Sends the version, and records the outcome in the replication queue. `Ok` means that the
     /// task was completed, cancelled or marked as failed, so the key's next version may be sent.
     /// The outcome applies only to the revision of the task that is in `task_view`.
     pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
-        let _permit = self.source.shared.transfer_permits.acquire().await;
+        let _permit = self.source.shared_state.transfer_permits.acquire().await;
         let _key_lock = KeyLock::try_acquire(self.source, &self.task_view.task)?;
         let (task, revision) = (&self.task_view.task, self.task_view.task.revision);
         // Cancel the task if no replication rule covers the key any more. Otherwise the version
@@ -64,7 +66,7 @@ impl Transfer<'_> {
         //
         // Such a task was either queued under an earlier configuration, or queued because a client
         // changed the attributes of a version that was replicated earlier.
-        if !self.config.key_matches_any_prefix(self.key()) {
+        if !self.replication_config.key_matches_any_prefix(self.key()) {
             let change = TaskChange::Cancel { revision };
             return self.source.change_task(task, change).await;
         }
@@ -72,7 +74,7 @@ impl Transfer<'_> {
             Ok(replica_id) => TaskChange::Complete {
                 revision,
                 destination_version_id: replica_id
-                    .filter(|_| !self.destination_bucket.keeps_identity()),
+                    .filter(|_| !self.destination_bucket.keeps_version_identity()),
                 now_ms: now_ms(),
             },
             Err(ReplicationFailure::Permanent(error)) => TaskChange::Fail { revision, error },
@@ -88,13 +90,13 @@ impl Transfer<'_> {
     /// Creates or updates the replica, and returns its version id. Returns `None` if the original
     /// is a delete marker that gets no replica at the destination.
     async fn replicate(&self) -> Result<Option<String>, ReplicationFailure> {
-        let (task, original) = (&self.task_view.task, self.read_original().await?);
-        if self.destination_bucket.renames_key(self.key()) {
+        let (task, original) = (&self.task_view.task, self.read_original_metadata().await?);
+        if self.destination_bucket.would_rename_key(self.key()) {
             return Err(ReplicationFailure::Permanent(
                 "the destination would store the version under a different key".to_owned(),
             ));
         }
-        let known_replica_id = if self.destination_bucket.keeps_identity() {
+        let known_replica_id = if self.destination_bucket.keeps_version_identity() {
             Some(self.replica_id_at_tenfour(&original).await?)
         } else if let Some(replica_id) = &self.task_view.destination_version_id {
             Some(replica_id.clone())
@@ -108,8 +110,11 @@ impl Transfer<'_> {
         }
         Claim::check_available(self.source, task)?;
         let mut previous_newest_id = None;
-        if !self.destination_bucket.keeps_identity() {
-            let newest_version = self.destination_bucket.newest_version(self.key()).await?;
+        if !self.destination_bucket.keeps_version_identity() {
+            let newest_version = self
+                .destination_bucket
+                .fetch_newest_version(self.key())
+                .await?;
             if self.has_newer_replica().await?
                 || self
                     .has_newer_imported_version(newest_version.as_ref(), &original)
@@ -148,9 +153,9 @@ impl Transfer<'_> {
         }
         let returned_id = result?;
         let replica_id = match returned_id {
-            _ if self.destination_bucket.keeps_identity() => known_replica_id,
+            _ if self.destination_bucket.keeps_version_identity() => known_replica_id,
             Some(id) if id != NULL_VERSION_ID => Some(id),
-            _ => self.id_of_unversioned_write(&original).await?,
+            _ => self.fetch_unreported_replica_id(&original).await?,
         };
         // S3 accepts Object Lock headers only with a checksum. If the upload had no checksum, it
         // omitted those headers, so set the retention and legal hold now.
@@ -165,7 +170,7 @@ impl Transfer<'_> {
     /// Returns the replica's id after a write whose response had no version id, or the id `null`.
     /// Fails if versioning has been suspended at the destination, because the key's next version
     /// would then overwrite this one.
-    async fn id_of_unversioned_write(
+    async fn fetch_unreported_replica_id(
         &self,
         original: &OriginalVersion,
     ) -> Result<Option<String>, ReplicationFailure> {
@@ -275,7 +280,7 @@ impl Transfer<'_> {
         original: &OriginalVersion,
     ) -> Result<bool, ReplicationFailure> {
         let OriginalVersion::Object { manifest, .. } = original else {
-            return Ok(candidate.is_marker);
+            return Ok(candidate.is_delete_marker);
         };
         let task = &self.task_view.task;
         adoption::is_replica(
@@ -288,10 +293,10 @@ impl Transfer<'_> {
         .await
     }
 
-    async fn read_original(&self) -> Result<OriginalVersion, ReplicationFailure> {
+    async fn read_original_metadata(&self) -> Result<OriginalVersion, ReplicationFailure> {
         let object = match self
             .source
-            .open(&self.task_view.task, ReadRange::Head)
+            .open_version(&self.task_view.task, ReadRange::Head)
             .await
         {
             Err(ReadError::DeleteMarker { modified_ms, .. }) => {
@@ -339,10 +344,10 @@ impl Transfer<'_> {
                 let replica_head = ObjectHead::parse(&response)?;
                 // Compare ETags only at a tenfour destination. Other stores compute their own
                 // ETags, which differ under encryption.
-                if !self.destination_bucket.keeps_identity()
+                if !self.destination_bucket.keeps_version_identity()
                     || replica_head.etag == Some(manifest.etag)
                 {
-                    attributes::update(
+                    attributes::update_replica_attributes(
                         self.destination_bucket,
                         (self.key(), replica_id),
                         &replica_head,
@@ -383,13 +388,13 @@ impl Transfer<'_> {
                 ..
             }
         );
-        if self.destination_bucket.keeps_identity() && !is_multipart {
+        if self.destination_bucket.keeps_version_identity() && !is_multipart {
             return self.send_original(original, None).await;
         }
         let claim = Claim::acquire(self.source, &self.task_view.task, previous_newest_id).await?;
         tokio::select! {
             result = self.send_original(original, is_multipart.then_some(&claim)) => result,
-            failure = claim.keep() => Err(failure),
+            failure = claim.keep_renewing() => Err(failure),
         }
     }
 
@@ -416,7 +421,7 @@ impl Transfer<'_> {
         };
         match multipart_claim {
             Some(claim) => upload.send_multipart(claim).await,
-            None => upload.put().await,
+            None => upload.send_single_put().await,
         }
     }
 
@@ -434,7 +439,7 @@ impl Transfer<'_> {
                 Some(manifest.etag),
             ),
         };
-        if self.destination_bucket.keeps_identity() {
+        if self.destination_bucket.keeps_version_identity() {
             let identity = VersionIdentity {
                 id: self.task_view.task.version,
                 modified_ms,
@@ -452,7 +457,7 @@ impl Transfer<'_> {
         manifest: &Manifest,
         attributes: &Attributes,
     ) -> Vec<(String, String)> {
-        let rule = self.config.rule_for(self.key(), attributes);
+        let rule = self.replication_config.rule_for(self.key(), attributes);
         // S3 accepts Object Lock headers only in a request that has a checksum.
         let can_send_lock_headers = !manifest.checksums.is_empty();
         let storage_class = rule.and_then(|rule| rule.storage_class.as_ref());
@@ -476,10 +481,10 @@ impl Transfer<'_> {
             Some(encryption) if encryption.kind == EncryptionKind::Kms => {
                 add_header(SSE_METHOD_HEADER, "aws:kms");
                 if let Some(key_id) = rule.and_then(|rule| rule.kms_key_id.as_deref()) {
-                    add_header(KEY_ID_HEADER, key_id);
+                    add_header(KMS_KEY_ID_HEADER, key_id);
                 }
                 if let Some((_, context)) = context_header(encryption) {
-                    add_header(CONTEXT_HEADER, &context);
+                    add_header(ENCRYPTION_CONTEXT_HEADER, &context);
                 }
             }
             Some(_) => add_header(SSE_METHOD_HEADER, "AES256"),

@@ -5,7 +5,7 @@
 use super::claim::Claim;
 use super::destination::{DestinationBucket, VERSION_ID_HEADER};
 use super::failure::ReplicationFailure;
-use super::source::Source;
+use super::source::SourceBucket;
 use crate::client::{Method, RemoteError, Request, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -32,7 +32,7 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct ReplicaUpload<'a> {
-    pub(super) source: &'a Source,
+    pub(super) source: &'a SourceBucket,
     pub(super) destination_bucket: &'a DestinationBucket,
     pub(super) task: &'a Task,
     pub(super) manifest: &'a Manifest,
@@ -48,7 +48,7 @@ struct BodyProgress {
 
 impl ReplicaUpload<'_> {
     /// Sends the version with one PUT. Returns the version id that the destination responded with.
-    pub(super) async fn put(&self) -> Result<Option<String>, ReplicationFailure> {
+    pub(super) async fn send_single_put(&self) -> Result<Option<String>, ReplicationFailure> {
         let request = with_checksum(
             self.request_with_object_headers(Method::PUT),
             self.manifest.checksums.first(),
@@ -67,7 +67,7 @@ impl ReplicaUpload<'_> {
         if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
             self.abort_multipart_upload(old_upload_id).await;
         }
-        let parts = self.source.parts(self.task, self.manifest).await?;
+        let parts = self.source.list_parts(self.task, self.manifest).await?;
         let mut request = self
             .request_with_object_headers(Method::POST)
             .query("uploads", "");
@@ -89,17 +89,17 @@ impl ReplicaUpload<'_> {
                 )
                 .header("x-amz-checksum-type", checksum_type);
         }
-        let upload_id =
-            element_text(&request.send().await?.text().await?, "UploadId").ok_or_else(|| {
+        let upload_id = element_text(&request.send().await?.read_text().await?, "UploadId")
+            .ok_or_else(|| {
                 RemoteError::InvalidResponse(
                     "the CreateMultipartUpload response has no UploadId".to_owned(),
                 )
             })?;
-        let result = async {
+        let upload_future = async {
             claim.record_upload_id(&upload_id).await?;
             self.send_parts_and_complete(&upload_id, &parts).await
         };
-        let result = result.await;
+        let result = upload_future.await;
         if result.is_err() {
             self.abort_multipart_upload(&upload_id).await;
         }
@@ -135,7 +135,7 @@ impl ReplicaUpload<'_> {
         let response = request.body(request_xml).send().await?;
         let version_id = response.header(VERSION_ID_HEADER).map(str::to_owned);
         // CompleteMultipartUpload can report an error in the body of a 200 response.
-        let response_xml = response.text().await?;
+        let response_xml = response.read_text().await?;
         if !has_complete_root(&response_xml, "CompleteMultipartUploadResult") {
             let code = element_text(&response_xml, "Code").unwrap_or_default();
             if code == "PreconditionFailed" {
@@ -225,7 +225,10 @@ impl ReplicaUpload<'_> {
         if size == 0 {
             return Ok(request.send().await?);
         }
-        let (object, _permit) = self.source.read(self.task, offset, size).await?;
+        let (object, _permit) = self
+            .source
+            .open_decrypted_range(self.task, offset, size)
+            .await?;
         let progress = Arc::new(Mutex::new(BodyProgress {
             last_chunk_at: Instant::now(),
             read_error: None,

@@ -77,7 +77,7 @@ mod tests {
         assert_eq!(messages.concat().len(), BATCH_ITEMS_MAX);
         for items in messages {
             let message = ToGateway::ReadItems {
-                id: u32::MAX,
+                request_id: u32::MAX,
                 items,
             };
             assert!(message.to_bytes().len() <= FRAME_BODY_BYTES_MAX);

@@ -50,10 +50,10 @@ pub struct FrameHeader {
 impl FrameHeader {
     /// Parses the header at the start of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        Self::read(FieldReader(bytes)).ok_or(FrameError::Malformed)
+        Self::read_fields(FieldReader(bytes)).ok_or(FrameError::Malformed)
     }
 
-    fn read(mut fields: FieldReader<'_>) -> Option<Self> {
+    fn read_fields(mut fields: FieldReader<'_>) -> Option<Self> {
         let magic = fields.take::<4>()?;
         let header = Self {
             message_bytes: fields.u32()?,

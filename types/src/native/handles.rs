@@ -34,10 +34,7 @@ pub enum HandleOperation {
 pub enum LoadedObjectAccess {
     /// A memfd that holds the data followed by the checksum table. The gateway passes the memfd
     /// over the socket of the shared-memory transport, and identifies it there by `memfd_token`.
-    Mapped {
-        token: u64,
-        bytes: u64,
-    },
+    Mapped { token: u64, bytes: u64 },
     /// RDMA read access to the data and to the checksum table, each split into consecutive ranges
     /// of [`BYTES_PER_READ_GRANT`].
     Granted {

@@ -129,9 +129,9 @@ impl Greeting {
                 version: VERSION,
                 nonce,
             }),
-            Some((MAGIC, found_version, _, true)) => Err(DecodeError::Version {
+            Some((MAGIC, found, _, true)) => Err(DecodeError::Version {
                 name: NAME,
-                found: found_version,
+                found,
                 newest: VERSION,
             }),
             _ => Err(DecodeError::Malformed { name: NAME }),
@@ -289,9 +289,9 @@ impl TransportBinding {
 
 /// Creates the binding for a plaintext connection from its transport code.
 impl From<u8> for TransportBinding {
-    fn from(code: u8) -> Self {
+    fn from(transport_code: u8) -> Self {
         Self {
-            code,
+            code: transport_code,
             channel_binding: None,
         }
     }

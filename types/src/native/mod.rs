@@ -63,7 +63,7 @@ pub const SLOT_ALIGN_BYTES: usize = 64;
 /// Maximum number of request slots per connection.
 pub const REQUEST_SLOTS_MAX: usize = 4;
 /// Maximum number of outstanding requests per connection.
-pub const REQUESTS_MAX: usize = 64;
+pub const OUTSTANDING_REQUESTS_MAX: usize = 64;
 /// Maximum object bytes in one chunk. In a push-mode PUT, the client writes the body into a series
 /// of gateway buffers, called chunks. The client must fill every chunk except the last.
 pub const CHUNK_BYTES: usize = 512 << 10;

@@ -18,24 +18,24 @@ pub enum ToGateway {
     /// In a slot, the data of a small object may follow the request.
     Request {
         /// Unique among the connection's outstanding requests.
-        id: u32,
+        request_id: u32,
         request: Request,
     },
     /// The client has finished writing one chunk of a PUT's body into gateway memory.
     Written {
-        id: u32,
+        request_id: u32,
         /// The chunk number from [`super::ToClient::WriteHere`].
         chunk_number: u32,
     },
     /// Continues the part list of an [`Operation::CompleteUpload`].
     MoreParts {
-        id: u32,
+        request_id: u32,
         /// At most [`super::PARTS_PER_MESSAGE_MAX`].
         parts: Vec<NamedPart>,
     },
     /// Allows the gateway to send more messages of a listing (flow control).
     MoreEntries {
-        id: u32,
+        request_id: u32,
         /// Number of additional messages allowed.
         message_count: u32,
     },
@@ -44,21 +44,30 @@ pub enum ToGateway {
     /// message.
     RequestWithKey {
         /// Unique among the connection's outstanding requests.
-        id: u32,
+        request_id: u32,
         /// Must be a request for which [`Request::takes_customer_key`] is true.
         request: Request,
         key: CustomerKey,
     },
     /// The next items of an [`Operation::GetMany`] request.
-    ReadItems { id: u32, items: Vec<ReadItem> },
+    ReadItems {
+        request_id: u32,
+        items: Vec<ReadItem>,
+    },
     /// The next items of an [`Operation::PutMany`] request.
-    WriteItems { id: u32, items: Vec<WriteItem> },
+    WriteItems {
+        request_id: u32,
+        items: Vec<WriteItem>,
+    },
     /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read, in which
     /// nodes write to the client's memory. Sent only after [`super::ToClient::DirectReads`].
-    DirectRequest { id: u32, request: Request },
+    DirectRequest { request_id: u32, request: Request },
     /// The response to [`super::ToClient::Assign`] in a direct read. Grants write access to the
     /// client's memory for each chunk listed there. An empty list cancels the read.
-    Grants { id: u32, grants: Vec<ChunkGrant> },
+    Grants {
+        request_id: u32,
+        grants: Vec<ChunkGrant>,
+    },
 }
 
 /// An item of a `GetMany` request.

@@ -16,20 +16,20 @@ pub enum ToClient {
     /// filled in order. The client fills `remote` from its start, until it is full or the body
     /// ends. The client then sends [`super::ToGateway::Written`].
     WriteHere {
-        id: u32,
+        request_id: u32,
         chunk_number: u32,
         remote: Remote,
     },
     /// A batch of listing entries, in order.
     Entries {
-        id: u32,
+        request_id: u32,
         /// Never empty.
         entries: Vec<Entry>,
     },
     /// The final response to a request. After sending it, the gateway no longer accesses any memory
     /// granted for the request.
     Reply {
-        id: u32,
+        request_id: u32,
         /// Renews the client's write access to the [`RequestSlot`] in which the request arrived.
         /// The gateway has revoked the previous access, so the client cannot reuse the slot before
         /// this reply arrives. This provides flow control.
@@ -44,7 +44,7 @@ pub enum ToClient {
     Closing(Refusal),
     /// A batch of entries of a version listing, in order.
     Versions {
-        id: u32,
+        request_id: u32,
         /// Never empty.
         entries: Vec<VersionEntry>,
     },
@@ -53,7 +53,10 @@ pub enum ToClient {
     /// The client's next request on a handle shows whether it is still open.
     Withdrawn { handle_ids: Vec<u64> },
     /// The results of the next items of a [batch](super::batch) request.
-    ItemResults { id: u32, results: Vec<ItemResult> },
+    ItemResults {
+        request_id: u32,
+        results: Vec<ItemResult>,
+    },
     /// Offers direct reads, in which storage nodes write to the client's memory. Precedes
     /// `Welcome`. Sent only if the client announced support for direct reads when it connected.
     DirectReads(DirectReadOffer),
@@ -69,11 +72,11 @@ pub enum ToClient {
     /// After the first `Assign`, the gateway no longer writes to the request's `destination`. If a
     /// chunk is assigned a second time, the first node has failed, and the client must revoke that
     /// node's access.
-    Assign { id: u32, chunks: Vec<Chunk> },
+    Assign { request_id: u32, chunks: Vec<Chunk> },
     /// Reports that consecutive chunks of a direct read have been written, starting at `offset`.
     /// Holds one digest per chunk.
     Delivered {
-        id: u32,
+        request_id: u32,
         offset: u64,
         digests: Vec<[u8; 32]>,
     },
@@ -153,9 +156,7 @@ pub enum Response {
         continuation_token: Option<String>,
     },
     /// A multipart upload was created.
-    UploadCreated {
-        upload: String,
-    },
+    UploadCreated { upload: String },
     /// A multipart upload was completed.
     Completed {
         etag: ETag,

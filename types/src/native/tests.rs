@@ -10,7 +10,7 @@ use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-fn remote_buffers() -> impl Strategy<Value = Remote> {
+fn any_remote_buffer() -> impl Strategy<Value = Remote> {
     (any::<u64>(), any::<u32>(), any::<u64>()).prop_map(|(address, bytes, key)| Remote {
         address,
         bytes,
@@ -30,11 +30,11 @@ fn checksums() -> impl Strategy<Value = Checksum> {
     })
 }
 
-fn headers() -> impl Strategy<Value = Headers> {
+fn any_headers() -> impl Strategy<Value = Headers> {
     vec((".{0,20}", ".{0,20}"), 0..4).prop_map(Headers)
 }
 
-fn read_options() -> impl Strategy<Value = Read> {
+fn any_read_options() -> impl Strategy<Value = Read> {
     let range = prop_oneof![
         Just(Range::All),
         (any::<u64>(), any::<Option<u64>>()).prop_map(|(first, end)| Range::From(first, end)),
@@ -73,11 +73,11 @@ fn read_options() -> impl Strategy<Value = Read> {
         )
 }
 
-fn contents() -> impl Strategy<Value = Content> {
+fn any_body_descriptor() -> impl Strategy<Value = Content> {
     let mode = prop_oneof![
         Just(TransferMode::Inline),
         Just(TransferMode::Push),
-        vec(remote_buffers(), 0..4).prop_map(TransferMode::Pull)
+        vec(any_remote_buffer(), 0..4).prop_map(TransferMode::Pull)
     ];
     (
         any::<u64>(),
@@ -96,7 +96,7 @@ fn contents() -> impl Strategy<Value = Content> {
         })
 }
 
-fn preconditions() -> impl Strategy<Value = Precondition> {
+fn any_precondition() -> impl Strategy<Value = Precondition> {
     prop_oneof![
         Just(Precondition::None),
         Just(Precondition::Absent),
@@ -105,7 +105,7 @@ fn preconditions() -> impl Strategy<Value = Precondition> {
     ]
 }
 
-fn parts() -> impl Strategy<Value = Vec<NamedPart>> {
+fn any_part_list() -> impl Strategy<Value = Vec<NamedPart>> {
     let part = (any::<u32>(), etags(), proptest::option::of(checksums())).prop_map(
         |(number, etag, checksum)| NamedPart {
             number,
@@ -116,24 +116,29 @@ fn parts() -> impl Strategy<Value = Vec<NamedPart>> {
     vec(part, 0..5)
 }
 
-fn operations() -> impl Strategy<Value = Operation> {
+fn any_operation() -> impl Strategy<Value = Operation> {
     let start = prop_oneof![
         Just(From::Start),
         ".{0,20}".prop_map(From::After),
         ".{0,20}".prop_map(From::Token)
     ];
     prop_oneof![
-        read_options().prop_map(Operation::Head),
-        (read_options(), proptest::option::of(remote_buffers()))
+        any_read_options().prop_map(Operation::Head),
+        (
+            any_read_options(),
+            proptest::option::of(any_remote_buffer())
+        )
             .prop_map(|(read, destination)| Operation::Get { read, destination }),
-        (headers(), preconditions(), contents()).prop_map(|(headers, precondition, content)| {
-            Operation::Put {
-                headers,
-                precondition,
-                content,
+        (any_headers(), any_precondition(), any_body_descriptor()).prop_map(
+            |(headers, precondition, content)| {
+                Operation::Put {
+                    headers,
+                    precondition,
+                    content,
+                }
             }
-        }),
-        preconditions().prop_map(|precondition| Operation::Delete { precondition }),
+        ),
+        any_precondition().prop_map(|precondition| Operation::Delete { precondition }),
         (".{0,9}", ".{0,3}", start, any::<u64>(), any::<u32>()).prop_map(
             |(prefix, delimiter, start, limit, window)| Operation::List {
                 prefix,
@@ -143,11 +148,11 @@ fn operations() -> impl Strategy<Value = Operation> {
                 window
             }
         ),
-        headers().prop_map(|headers| Operation::CreateUpload {
+        any_headers().prop_map(|headers| Operation::CreateUpload {
             headers,
             checksum: Some((ChecksumKind::Crc32, true))
         }),
-        (".{0,30}", any::<u32>(), contents()).prop_map(|(upload, number, content)| {
+        (".{0,30}", any::<u32>(), any_body_descriptor()).prop_map(|(upload, number, content)| {
             Operation::UploadPart {
                 upload,
                 number,
@@ -157,8 +162,8 @@ fn operations() -> impl Strategy<Value = Operation> {
         (
             ".{0,30}",
             any::<u32>(),
-            parts(),
-            preconditions(),
+            any_part_list(),
+            any_precondition(),
             any::<Option<bool>>(),
             any::<Option<u64>>()
         )
@@ -177,14 +182,14 @@ fn operations() -> impl Strategy<Value = Operation> {
     ]
 }
 
-fn messages_to_gateway() -> impl Strategy<Value = ToGateway> {
+fn any_message_to_gateway() -> impl Strategy<Value = ToGateway> {
     let bucket_key_owner = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
     let customer_key_byte = proptest::option::of(any::<u8>());
     prop_oneof![
         (
             any::<u32>(),
             bucket_key_owner.boxed(),
-            operations().boxed(),
+            any_operation().boxed(),
             customer_key_byte
         )
             .prop_map(
@@ -197,27 +202,33 @@ fn messages_to_gateway() -> impl Strategy<Value = ToGateway> {
                     };
                     match customer_key_byte {
                         Some(byte) => ToGateway::RequestWithKey {
-                            id,
+                            request_id: id,
                             request,
                             key: super::CustomerKey([byte; 32]),
                         },
-                        None => ToGateway::Request { id, request },
+                        None => ToGateway::Request {
+                            request_id: id,
+                            request,
+                        },
                     }
                 }
             ),
         (any::<u32>(), any::<u32>()).prop_map(|(id, chunk)| ToGateway::Written {
-            id,
+            request_id: id,
             chunk_number: chunk
         }),
-        (any::<u32>(), parts()).prop_map(|(id, parts)| ToGateway::MoreParts { id, parts }),
+        (any::<u32>(), any_part_list()).prop_map(|(id, parts)| ToGateway::MoreParts {
+            request_id: id,
+            parts
+        }),
         (any::<u32>(), any::<u32>()).prop_map(|(id, messages)| ToGateway::MoreEntries {
-            id,
+            request_id: id,
             message_count: messages
         }),
     ]
 }
 
-fn messages_to_client() -> impl Strategy<Value = ToClient> {
+fn any_message_to_client() -> impl Strategy<Value = ToClient> {
     let error = (".{0,20}", ".{0,40}").prop_map(|(code, message)| Refusal {
         code,
         message,
@@ -228,7 +239,7 @@ fn messages_to_client() -> impl Strategy<Value = ToClient> {
         any::<u64>(),
         etags(),
         any::<u64>(),
-        headers(),
+        any_headers(),
         vec(checksums(), 0..3),
     )
         .prop_map(|(size, etag, modified_ms, headers, checksums)| ObjectInfo {
@@ -271,7 +282,7 @@ fn messages_to_client() -> impl Strategy<Value = ToClient> {
             .prop_map(|(version, is_marker)| Response::VersionDeleted { version, is_marker }),
     ];
     let result = prop_oneof![response.prop_map(Ok), error.clone().prop_map(Err)];
-    let slot = (any::<u16>(), remote_buffers())
+    let slot = (any::<u16>(), any_remote_buffer())
         .prop_map(|(index, remote)| RequestSlot { index, remote })
         .boxed();
     prop_oneof![
@@ -284,24 +295,24 @@ fn messages_to_client() -> impl Strategy<Value = ToClient> {
                 })
             }
         ),
-        (any::<u32>(), any::<u32>(), remote_buffers()).prop_map(|(id, chunk, remote)| {
+        (any::<u32>(), any::<u32>(), any_remote_buffer()).prop_map(|(id, chunk, remote)| {
             ToClient::WriteHere {
-                id,
+                request_id: id,
                 chunk_number: chunk,
                 remote,
             }
         }),
         (any::<u32>(), ".{0,20}").prop_map(|(id, prefix)| ToClient::Entries {
-            id,
+            request_id: id,
             entries: vec![Entry::CommonPrefix(prefix)]
         }),
         (any::<u32>(), ".{0,20}").prop_map(|(id, prefix)| ToClient::Versions {
-            id,
+            request_id: id,
             entries: vec![VersionEntry::CommonPrefix(prefix)]
         }),
         (any::<u32>(), proptest::option::of(slot), ".{0,5}", result).prop_map(
             |(id, slot, fabric, result)| ToClient::Reply {
-                id,
+                request_id: id,
                 slot,
                 fabric,
                 result
@@ -319,13 +330,13 @@ fn build_frame(key: [u8; 32], sequence: u64, message: &[u8]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn messages_round_trip(client_message in messages_to_gateway(), gateway_message in messages_to_client()) {
+    fn messages_round_trip(client_message in any_message_to_gateway(), gateway_message in any_message_to_client()) {
         prop_assert_eq!(request::decode(&client_message.to_bytes()).unwrap(), client_message);
         prop_assert_eq!(response::decode(&gateway_message.to_bytes()).unwrap(), gateway_message);
     }
 
     #[test]
-    fn truncated_messages_are_rejected(client_message in messages_to_gateway(), gateway_message in messages_to_client(), cut_index in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_rejected(client_message in any_message_to_gateway(), gateway_message in any_message_to_client(), cut_index in any::<proptest::sample::Index>()) {
         let bytes = client_message.to_bytes();
         prop_assert!(request::decode(&bytes[..cut_index.index(bytes.len())]).is_err());
         let bytes = gateway_message.to_bytes();
@@ -401,15 +412,15 @@ fn each_frame_is_accepted_only_once() {
 
 #[test]
 fn dates_match_the_calendar() {
-    for (date, day) in [
+    for (date, epoch_day) in [
         ("19700101", 0),
         ("20000229", 11_016),
         ("20261128", 20_785),
         ("20240301", 19_783),
     ] {
         assert_eq!(
-            (parse_date_to_epoch_days(date), format_date(day)),
-            (Some(day), date.to_owned())
+            (parse_date_to_epoch_days(date), format_date(epoch_day)),
+            (Some(epoch_day), date.to_owned())
         );
     }
     for invalid_date in [

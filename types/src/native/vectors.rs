@@ -30,7 +30,7 @@ fn greetings_and_secrets() -> (Greeting, Greeting, LoginSecrets) {
     )
 }
 
-fn request_slot(index: u16) -> RequestSlot {
+fn sample_request_slot(index: u16) -> RequestSlot {
     let remote = Remote {
         address: (1 << 32) + u64::from(index) * 65_536,
         bytes: 65_536,
@@ -39,7 +39,7 @@ fn request_slot(index: u16) -> RequestSlot {
     RequestSlot { index, remote }
 }
 
-fn put_request() -> ToGateway {
+fn sample_put_request() -> ToGateway {
     let content = Content {
         size: OBJECT_DATA.len() as u64,
         digest: *blake3::hash(OBJECT_DATA).as_bytes(),
@@ -56,7 +56,7 @@ fn put_request() -> ToGateway {
     request_message(1, operation)
 }
 
-fn get_request() -> ToGateway {
+fn sample_get_request() -> ToGateway {
     let conditions = Conditions {
         matches: Some(Tag::OneOf(vec![ETag {
             md5: OBJECT_MD5,
@@ -79,10 +79,10 @@ fn get_request() -> ToGateway {
     request_message(2, Operation::Get { read, destination })
 }
 
-fn request_message(id: u32, operation: Operation) -> ToGateway {
+fn request_message(request_id: u32, operation: Operation) -> ToGateway {
     let (bucket, key) = ("bucket".to_owned(), "key".to_owned());
     ToGateway::Request {
-        id,
+        request_id,
         request: Request {
             bucket,
             key,
@@ -92,7 +92,7 @@ fn request_message(id: u32, operation: Operation) -> ToGateway {
     }
 }
 
-fn put_reply() -> ToClient {
+fn sample_put_reply() -> ToClient {
     let checksum = Checksum {
         kind: ChecksumKind::Crc64Nvme,
         value: OBJECT_CRC64.to_vec(),
@@ -106,21 +106,21 @@ fn put_reply() -> ToClient {
         checksums: vec![checksum],
     };
     ToClient::Reply {
-        id: 1,
-        slot: Some(request_slot(1)),
+        request_id: 1,
+        slot: Some(sample_request_slot(1)),
         fabric: "shm".to_owned(),
         result: Ok(response),
     }
 }
 
-fn error_reply() -> ToClient {
+fn sample_error_reply() -> ToClient {
     let error = Refusal {
         code: "SlowDown".to_owned(),
         message: "Later.".to_owned(),
         retry: Retry::Later,
     };
     ToClient::Reply {
-        id: 2,
+        request_id: 2,
         slot: None,
         fabric: String::new(),
         result: Err(error),
@@ -197,27 +197,30 @@ fn encrypted_login_matches_documented_vectors() {
 #[test]
 fn messages_and_frames_match_documented_vectors() {
     let keys = greetings_and_secrets().2.session_keys();
-    let (put_bytes, get_bytes) = (put_request().to_bytes(), get_request().to_bytes());
+    let (put_bytes, get_bytes) = (
+        sample_put_request().to_bytes(),
+        sample_get_request().to_bytes(),
+    );
     let client_frames = sign_frames(keys.to_gateway, &[put_bytes.clone(), get_bytes.clone()]);
-    let mut slot_bytes = client_frames[0].clone();
-    slot_bytes.resize(slot_body_offset(put_bytes.len()), 0);
-    slot_bytes.extend_from_slice(OBJECT_DATA);
+    let mut slot_contents = client_frames[0].clone();
+    slot_contents.resize(slot_body_offset(put_bytes.len()), 0);
+    slot_contents.extend_from_slice(OBJECT_DATA);
     let welcome = ToClient::Welcome(Welcome {
-        slots: vec![request_slot(0), request_slot(1)],
-        requests_max: REQUESTS_MAX as u32,
+        slots: vec![sample_request_slot(0), sample_request_slot(1)],
+        requests_max: OUTSTANDING_REQUESTS_MAX as u32,
         transport: "tcp".to_owned(),
     });
     let gateway_frames = sign_frames(
         keys.to_client,
         &[
             welcome.to_bytes(),
-            put_reply().to_bytes(),
-            error_reply().to_bytes(),
+            sample_put_reply().to_bytes(),
+            sample_error_reply().to_bytes(),
         ],
     );
     assert_documented(&[
         ("Put", &put_bytes),
-        ("bytes of the slot", &slot_bytes),
+        ("bytes of the slot", &slot_contents),
         ("Get", &get_bytes),
         ("frame of Get", &client_frames[1]),
         ("frame of Welcome", &gateway_frames[0]),

@@ -45,7 +45,7 @@ impl<'a> VersionSelector<'a> {
     /// Splits a bucket field into the bucket name and the selector. An unknown suffix is left in
     /// the name, so that name validation rejects it.
     pub fn split_bucket_field(bucket_field: &'a str) -> (&'a str, Self) {
-        let parse_query = |(name, query): (&'a str, &'a str)| {
+        let parse_query = |(bucket_name, query): (&'a str, &'a str)| {
             let selector = match query.split_once('=') {
                 None if query == VERSIONS_QUERY => Self::ReportVersions,
                 None if query == OPEN_QUERY => Self::Open(None),
@@ -54,7 +54,7 @@ impl<'a> VersionSelector<'a> {
                 Some((HANDLE_QUERY, handle_id)) => Self::Handle(handle_id.parse().ok()?),
                 _ => return None,
             };
-            Some((name, selector))
+            Some((bucket_name, selector))
         };
         bucket_field
             .split_once('?')

@@ -68,7 +68,7 @@ impl FromStr for DcDescriptor {
         };
         let address = parse_field("address", 16, "16 hexadecimal digits")?;
         let bytes = parse_field("size", 8, "8 hexadecimal digits")?;
-        let key = parse_field("rkey", 8, "8 hexadecimal digits")?;
+        let remote_key = parse_field("rkey", 8, "8 hexadecimal digits")?;
         let lid = parse_field("LID", 4, "4 hexadecimal digits")?;
         let dc_target_number = parse_field("DC target", 6, "6 hexadecimal digits")?;
         let has_gid = match parse_field("GID flag", 1, "0 or 1")? {
@@ -98,7 +98,8 @@ impl FromStr for DcDescriptor {
             }
         };
         let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-        let (bytes, key, dc_target_number) = (to_u32(bytes), to_u32(key), to_u32(dc_target_number));
+        let (bytes, key, dc_target_number) =
+            (to_u32(bytes), to_u32(remote_key), to_u32(dc_target_number));
         let lid = u16::try_from(lid).unwrap_or(u16::MAX);
         Ok(Self {
             address,
@@ -119,14 +120,14 @@ impl fmt::Display for DcDescriptor {
             bytes,
             key,
             lid,
-            dc_target_number: target,
+            dc_target_number,
             gid,
             appended_buffer,
         } = self;
         let has_gid = u8::from(gid.is_some());
         write!(
             out,
-            "{address:016x}:{bytes:08x}:{key:08x}:{lid:04x}:{target:06x}:{has_gid}:"
+            "{address:016x}:{bytes:08x}:{key:08x}:{lid:04x}:{dc_target_number:06x}:{has_gid}:"
         )?;
         HexDisplay(&gid.unwrap_or_default()).fmt(out)?;
         appended_buffer.map_or(Ok(()), |(address, bytes)| {
@@ -153,7 +154,7 @@ impl FromStr for RcToken {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.strip_prefix("rc:").unwrap_or(text);
         let mut fields = text.split(':');
-        let session = fields.next().unwrap_or_default().parse()?;
+        let session_id = fields.next().unwrap_or_default().parse()?;
         let mut parse_field = |name, max_digits: usize, expected_format| {
             fields
                 .next()
@@ -162,7 +163,7 @@ impl FromStr for RcToken {
         };
         let address = parse_field("address", 16, "1 to 16 hexadecimal digits")?;
         let bytes = parse_field("size", 16, "1 to 16 hexadecimal digits")?;
-        let key = parse_field("rkey", 8, "1 to 8 hexadecimal digits")?;
+        let remote_key = parse_field("rkey", 8, "1 to 8 hexadecimal digits")?;
         if fields.next().is_some() {
             return Err(TokenError::Form {
                 characters: text.len() + 3,
@@ -173,10 +174,10 @@ impl FromStr for RcToken {
             return Err(TokenError::Range);
         }
         Ok(Self {
-            session,
+            session: session_id,
             address,
             bytes,
-            key: u32::try_from(key).unwrap_or(u32::MAX),
+            key: u32::try_from(remote_key).unwrap_or(u32::MAX),
         })
     }
 }
@@ -268,7 +269,7 @@ impl QueuePairToken {
         let (&[transport], rest) = bytes.split_first_chunk()?;
         let (queue_pair_number, rest) = rest.split_first_chunk()?;
         let (gid, rest) = rest.split_first_chunk()?;
-        let (key, rest) = rest.split_first_chunk()?;
+        let (remote_key, rest) = rest.split_first_chunk()?;
         let (address, rest) = rest.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
         let (&[port], rest) = rest.split_first_chunk()?;
@@ -281,7 +282,7 @@ impl QueuePairToken {
             transport,
             number: u32::from_le_bytes(*queue_pair_number),
             gid: *gid,
-            key: u32::from_le_bytes(*key),
+            key: u32::from_le_bytes(*remote_key),
             address: u64::from_le_bytes(*address),
             bytes: u64::from_le_bytes(*length),
             port,

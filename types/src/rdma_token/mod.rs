@@ -180,8 +180,8 @@ impl fmt::Display for SessionId {
 impl fmt::Debug for SessionId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Keep the full id out of logs.
-        let [first, second, ..] = self.0;
-        write!(out, "SessionId({first:02x}{second:02x}…)")
+        let [first_byte, second_byte, ..] = self.0;
+        write!(out, "SessionId({first_byte:02x}{second_byte:02x}…)")
     }
 }
 

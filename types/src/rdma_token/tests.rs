@@ -14,7 +14,7 @@ use proptest::prelude::*;
 const DC_DESCRIPTOR_TEXT: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a000007";
 
-fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
+fn any_dc_descriptor() -> impl Strategy<Value = DcDescriptor> {
     let gid = any::<Option<[u8; 16]>>();
     let appended_buffer = any::<Option<(u64, u64)>>();
     (
@@ -27,32 +27,34 @@ fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
         appended_buffer,
     )
         .prop_map(
-            |(address, bytes, key, lid, target, gid, appended_buffer)| DcDescriptor {
-                address,
-                bytes,
-                key,
-                lid,
-                dc_target_number: target,
-                gid,
-                appended_buffer,
+            |(address, bytes, remote_key, lid, dc_target_number, gid, appended_buffer)| {
+                DcDescriptor {
+                    address,
+                    bytes,
+                    key: remote_key,
+                    lid,
+                    dc_target_number,
+                    gid,
+                    appended_buffer,
+                }
             },
         )
 }
 
-fn rc_tokens() -> impl Strategy<Value = RcToken> {
+fn any_rc_token() -> impl Strategy<Value = RcToken> {
     (any::<[u8; 16]>(), any::<u64>(), 1..u64::MAX, any::<u32>())
         .prop_filter("inside the address space", |(_, address, bytes, _)| {
             address.checked_add(bytes - 1).is_some()
         })
-        .prop_map(|(session, address, bytes, key)| RcToken {
+        .prop_map(|(session, address, bytes, remote_key)| RcToken {
             session: SessionId(session),
             address,
             bytes,
-            key,
+            key: remote_key,
         })
 }
 
-fn queue_pairs() -> impl Strategy<Value = QueuePairToken> {
+fn any_queue_pair_token() -> impl Strategy<Value = QueuePairToken> {
     let port_address = (any::<[u8; 16]>(), any::<u8>(), any::<u16>());
     (
         any::<u32>(),
@@ -62,8 +64,8 @@ fn queue_pairs() -> impl Strategy<Value = QueuePairToken> {
         any::<u64>(),
     )
         .prop_map(
-            |(number, (gid, port, lid), key, address, bytes)| QueuePairToken {
-                key,
+            |(number, (gid, port, lid), remote_key, address, bytes)| QueuePairToken {
+                key: remote_key,
                 address,
                 bytes,
                 ..QueuePairToken::new(number, gid, port, lid)
@@ -71,13 +73,13 @@ fn queue_pairs() -> impl Strategy<Value = QueuePairToken> {
         )
 }
 
-fn psns() -> impl Strategy<Value = Psn> {
+fn any_psn() -> impl Strategy<Value = Psn> {
     any::<u32>().prop_map(Psn::new)
 }
 
 proptest! {
     #[test]
-    fn descriptors_round_trip(dc in dc_descriptors(), rc in rc_tokens(), queue_pair_token in queue_pairs(), buffer in any::<Option<(u64, u64)>>()) {
+    fn descriptors_round_trip(dc in any_dc_descriptor(), rc in any_rc_token(), queue_pair_token in any_queue_pair_token(), buffer in any::<Option<(u64, u64)>>()) {
         let dc_text = dc.to_string();
         prop_assert_eq!(dc_text.len(), if dc.appended_buffer.is_some() { 115 } else { 81 });
         prop_assert_eq!((dc_text.clone() + ";").parse(), Ok(Token::Dc(dc)));
@@ -97,8 +99,8 @@ proptest! {
 
     #[test]
     fn control_messages_round_trip(
-        queue_pair_token in queue_pairs(),
-        psn in psns(),
+        queue_pair_token in any_queue_pair_token(),
+        psn in any_psn(),
         cookie in any::<u32>(),
         (session, number, address, key) in (any::<[u8; 16]>(), any::<u32>(), any::<u64>(), any::<u32>()),
         (bytes, offset) in (1..=control::HIPOBJ_BYTES_MAX, 0..u64::MAX >> 1),
@@ -184,7 +186,7 @@ fn parses_descriptors_of_third_party_clients() {
 }
 
 #[test]
-fn dc_descriptor_yields_request_buffer() {
+fn dc_descriptor_yields_transfer_buffer() {
     let buffer_with_suffix = |suffix: &str| {
         let Ok(Token::Dc(descriptor)) = format!("{DC_DESCRIPTOR_TEXT}{suffix}").parse() else {
             panic!("{suffix}")

@@ -80,10 +80,10 @@ impl VersionId {
     /// Formats the id as a pagination marker for version listings. Unlike the `Display` form, the
     /// marker always includes the version's position, so it parses back to exactly this id.
     pub fn to_listing_marker(self) -> String {
-        let position = format!("{:016x}{:016x}", self.sequence, self.nonce);
+        let position_hex = format!("{:016x}{:016x}", self.sequence, self.nonce);
         match self.foreign_id {
-            None => position,
-            Some(foreign_id) => format!("{position}{LISTING_MARKER_SEPARATOR}{foreign_id}"),
+            None => position_hex,
+            Some(foreign_id) => format!("{position_hex}{LISTING_MARKER_SEPARATOR}{foreign_id}"),
         }
     }
 }

@@ -30,7 +30,7 @@ const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const DEFAULT_PAGE_SIZE: usize = 1000;
 /// Maximum number of buckets per page.
-const MAX_PAGE_SIZE: usize = 10_000;
+const PAGE_SIZE_MAX: usize = 10_000;
 
 type OverviewResult = Result<Arc<Value>, ApiError>;
 
@@ -60,10 +60,10 @@ impl OverviewCache {
     /// Returns the cached overview, or collects a new one if it has expired.
     async fn get_or_collect(&self, metadata: &Metadata) -> OverviewResult {
         let called_at = Instant::now();
-        let mut cache = self.0.lock().await;
+        let mut cached_overview = self.0.lock().await;
         // If this request waited while another request collected the overview, reuse that result.
         // Do so even for an error, because collecting again may be slow.
-        if let Some(entry) = cache
+        if let Some(entry) = cached_overview
             .as_ref()
             .filter(|entry| entry.expires_at > called_at || entry.collected_at > called_at)
         {
@@ -87,7 +87,7 @@ impl OverviewCache {
         } else {
             collected_at
         };
-        *cache = Some(CachedOverview {
+        *cached_overview = Some(CachedOverview {
             result: overview_result.clone(),
             collected_at,
             expires_at,
@@ -113,7 +113,7 @@ pub async fn bucket_usage_page(
     config: &Config,
     parameters: &Parameters,
 ) -> Result<Value, ApiError> {
-    let max_buckets = parse_limit(parameters, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)?;
+    let max_buckets = parse_limit(parameters, DEFAULT_PAGE_SIZE, PAGE_SIZE_MAX)?;
     let start_after = parameters.get("after").map(BucketName::new).transpose();
     let start_after = start_after
         .map_err(|error| invalid_request(format!("Invalid value for 'after': {error}")))?;
@@ -122,7 +122,7 @@ pub async fn bucket_usage_page(
              in a few minutes.";
         ApiError::new("ServiceUnavailable", 503, message)
     })?;
-    let next_marker = usage_page
+    let next_start_after = usage_page
         .last()
         .filter(|_| usage_page.len() == max_buckets)
         .map(|last_report| last_report.bucket.name.to_string());
@@ -133,10 +133,10 @@ pub async fn bucket_usage_page(
                           }: &BucketUsageReport| {
         json!({
             "name": bucket.name.to_string(), "owner": bucket.owner, "objects": bucket_usage.objects, "bytes": bucket_usage.bytes,
-            "quota_objects": quota.objects, "quota_bytes": quota.bytes,
+            "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes,
         })
     };
     Ok(
-        json!({ "buckets": usage_page.iter().map(to_bucket_json).collect::<Vec<_>>(), "next": next_marker }),
+        json!({ "buckets": usage_page.iter().map(to_bucket_json).collect::<Vec<_>>(), "next": next_start_after }),
     )
 }

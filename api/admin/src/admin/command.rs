@@ -1,7 +1,7 @@
 //! Runs an admin command inside this gateway. The client receives either the final result, or a
 //! stream of the command's events (output, notices and progress).
 
-use super::{GET_CLUSTER, invalid_request, json_response};
+use super::{GET_CLUSTER_ACTION, invalid_request, json_response};
 use crate::commands::{
     CallerPermissions, CommandEvent, CommandOutcome, EVENT_STREAM_MEDIA_TYPE, InvalidCommand,
     PreparedCommand,
@@ -72,7 +72,7 @@ impl CommandLimiter {
         caller_permissions: CallerPermissions,
         request_context: &RequestContext,
     ) -> Result<mpsc::Receiver<CommandEvent>, ApiError> {
-        let semaphore = if command.action == GET_CLUSTER {
+        let semaphore = if command.action == GET_CLUSTER_ACTION {
             &self.read_only_permits
         } else {
             &self.mutating_permits
@@ -97,7 +97,9 @@ impl CommandLimiter {
                     () = sender.closed() => return,
                 };
                 if matches!(outcome, CommandOutcome::Failed { .. }) {
-                    request_context.trail().record_error(COMMAND_FAILED_CODE);
+                    request_context
+                        .audit_trail()
+                        .record_error(COMMAND_FAILED_CODE);
                 }
                 drop(sender.send(CommandEvent::End(outcome)).await);
             });
@@ -131,10 +133,10 @@ pub async fn wait_for_result_response(
 }
 
 /// Responds with the command's events as they happen.
-pub fn stream_response(events: mpsc::Receiver<CommandEvent>) -> HttpResponse {
+pub fn event_stream_response(events: mpsc::Receiver<CommandEvent>) -> HttpResponse {
     let mut keepalive_timer = interval(KEEPALIVE_INTERVAL);
     keepalive_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut response = HttpResponse::new(Body::http_body_unsync(EventBody {
+    let mut response = HttpResponse::new(Body::http_body_unsync(EventStreamBody {
         events,
         keepalive_timer,
     }));
@@ -149,12 +151,12 @@ pub fn stream_response(events: mpsc::Receiver<CommandEvent>) -> HttpResponse {
     response
 }
 
-struct EventBody {
+struct EventStreamBody {
     events: mpsc::Receiver<CommandEvent>,
     keepalive_timer: Interval,
 }
 
-impl hyper::body::Body for EventBody {
+impl hyper::body::Body for EventStreamBody {
     type Data = Bytes;
     type Error = serde_json::Error;
 

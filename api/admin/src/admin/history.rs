@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
-use tenfour_ops::counters::{Operation, RequestCounters, RequestMetrics};
+use tenfour_ops::counters::{MetricsOperation, RequestCounters, RequestMetrics};
 use tenfour_ops::now_ms;
 use tenfour_report::fetch_cluster_status;
 use tenfour_report::space::SpaceUsage;
@@ -47,12 +47,12 @@ impl Sample {
     /// Builds a sample from the S3 request metrics. Excludes admin API, health check, IAM and STS
     /// requests, so that the console's own polling is not counted.
     fn from_metrics(metrics: &RequestMetrics) -> Self {
-        let excluded_operations = [Operation::Other.name(), Operation::Iam.name()];
+        let excluded_operations = [MetricsOperation::Other.name(), MetricsOperation::Iam.name()];
         let mut sample = Self::default();
         for latency_entry in metrics
             .requests
             .iter()
-            .filter(|requests| !excluded_operations.contains(&requests.operation))
+            .filter(|latency_entry| !excluded_operations.contains(&latency_entry.operation))
         {
             sample.latencies.merge(&latency_entry.times);
             match latency_entry.status.as_str() {
@@ -64,7 +64,7 @@ impl Sample {
         for traffic in metrics
             .flows
             .iter()
-            .filter(|flow| !excluded_operations.contains(&flow.operation))
+            .filter(|traffic| !excluded_operations.contains(&traffic.operation))
         {
             sample.bytes_in += traffic.received;
             sample.bytes_out += traffic.sent;
@@ -75,10 +75,10 @@ impl Sample {
     /// Returns the rates and latencies between `previous` and this sample.
     fn chart_point_since(&self, previous: &Self) -> Value {
         let elapsed_s = self.uptime.saturating_sub(previous.uptime).as_secs_f64();
-        let rate_per_second = |counter: fn(&Self) -> u64| {
-            counter(self).saturating_sub(counter(previous)) as f64 / elapsed_s
+        let rate_per_second = |get_counter: fn(&Self) -> u64| {
+            get_counter(self).saturating_sub(get_counter(previous)) as f64 / elapsed_s
         };
-        let latencies = self.latencies.since(&previous.latencies);
+        let latencies = self.latencies.delta_since(&previous.latencies);
         json!({
             "time_ms": self.time_ms,
             "requests": rate_per_second(|sample| sample.latencies.count()),
@@ -111,7 +111,7 @@ impl MetricsHistory {
                 used_and_total_bytes = query_used_and_total_bytes(metadata).await;
             }
             let traffic_sample = Sample::from_metrics(&request_counters.metrics());
-            self.push(
+            self.add_sample(
                 sample_number,
                 &Sample {
                     time_ms: now_ms(),
@@ -126,7 +126,7 @@ impl MetricsHistory {
 
     /// Adds a sample to the queue of each period. A queue always ends with the newest sample. Its
     /// older samples are thinned out to one per chart point, up to `POINTS_PER_PERIOD`.
-    fn push(&self, sample_number: u64, sample: &Sample) {
+    fn add_sample(&self, sample_number: u64, sample: &Sample) {
         for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
             let samples_per_point = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();
             if sample_number > 0 && !(sample_number - 1).is_multiple_of(samples_per_point) {
@@ -144,11 +144,11 @@ impl MetricsHistory {
             .get("seconds")
             .map_or(Some(PERIODS_S[0]), |text| text.parse().ok());
         let samples_by_period = self.0.lock();
-        let period = samples_by_period
+        let samples_and_period = samples_by_period
             .iter()
             .zip(PERIODS_S)
             .find(|(_, period_s)| Some(*period_s) == requested_period_s);
-        let (samples, _) = period.ok_or_else(|| {
+        let (samples, _) = samples_and_period.ok_or_else(|| {
             invalid_request(format!(
                 "Invalid value for 'seconds': must be one of {PERIODS_S:?}."
             ))
@@ -158,8 +158,8 @@ impl MetricsHistory {
                  gateway.toml) to keep one.";
             return Err(ApiError::new("NotRemembered", 404, message));
         }
-        let pairs = samples.iter().zip(samples.iter().skip(1));
-        let points: Vec<Value> = pairs
+        let consecutive_samples = samples.iter().zip(samples.iter().skip(1));
+        let points: Vec<Value> = consecutive_samples
             .map(|(previous, sample)| sample.chart_point_since(previous))
             .collect();
         Ok(json!({ "points": points }))
@@ -180,8 +180,8 @@ mod tests {
     use super::*;
     use tenfour_ops::counters::{RequestLatency, RequestTraffic};
 
-    fn chart_points(history: &MetricsHistory, seconds: &str) -> Vec<Value> {
-        let parameters = [("seconds".to_owned(), seconds.to_owned())]
+    fn chart_points(history: &MetricsHistory, period_s: &str) -> Vec<Value> {
+        let parameters = [("seconds".to_owned(), period_s.to_owned())]
             .into_iter()
             .collect();
         history.chart_points_json(&parameters).unwrap()["points"]
@@ -200,14 +200,14 @@ mod tests {
                 bytes_in: sample_number * 500,
                 ..Sample::default()
             };
-            history.push(sample_number, &sample);
+            history.add_sample(sample_number, &sample);
         }
-        for (seconds, point_count, first_time_ms) in [
+        for (period_s, point_count, first_time_ms) in [
             ("900", 180, 4_115_000),
             ("3600", 180, 1_440_000),
             ("86400", 11, 480_000),
         ] {
-            let points = chart_points(&history, seconds);
+            let points = chart_points(&history, period_s);
             assert_eq!(
                 (points.len(), &points[0]["time_ms"]),
                 (point_count, &json!(first_time_ms))
@@ -224,7 +224,11 @@ mod tests {
     #[test]
     fn admin_and_iam_requests_are_not_counted() {
         let mut metrics = RequestMetrics::default();
-        for operation in [Operation::GetObject, Operation::Other, Operation::Iam] {
+        for operation in [
+            MetricsOperation::GetObject,
+            MetricsOperation::Other,
+            MetricsOperation::Iam,
+        ] {
             let mut times = HistogramSnapshot::default();
             times.counts[0] = 3;
             let (operation, status) = (operation.name(), "4xx".to_owned());

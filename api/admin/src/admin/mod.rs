@@ -47,9 +47,9 @@ const SIGNING_SERVICE: &str = "tenfour";
 const CLUSTER_ARN: &str = "arn:aws:tenfour:::cluster";
 
 /// Permission to view the cluster's status.
-const GET_CLUSTER: &str = "tenfour:GetCluster";
+const GET_CLUSTER_ACTION: &str = "tenfour:GetCluster";
 /// Permission to drain, add, replace and remove nodes.
-const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
+const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 /// Permission to read the audit log.
 const GET_AUDIT_LOG_ACTION: &str = "tenfour:GetAuditLog";
 
@@ -60,7 +60,7 @@ pub struct AdminState {
     metrics_history: MetricsHistory,
     deployment: Deployment,
     started_at: Instant,
-    commands: Option<Arc<dyn CommandRegistry>>,
+    command_registry: Option<Arc<dyn CommandRegistry>>,
     command_limiter: CommandLimiter,
 }
 
@@ -71,7 +71,7 @@ impl AdminState {
         audit_log: &AuditLog,
         metrics_history: MetricsHistory,
         deployment: Deployment,
-        commands: Option<Arc<dyn CommandRegistry>>,
+        command_registry: Option<Arc<dyn CommandRegistry>>,
     ) -> Self {
         Self {
             overview_cache: OverviewCache::default(),
@@ -79,7 +79,7 @@ impl AdminState {
             metrics_history,
             deployment,
             started_at: Instant::now(),
-            commands,
+            command_registry,
             command_limiter: CommandLimiter::default(),
         }
     }
@@ -111,7 +111,7 @@ pub async fn handle(
 ) -> HttpResponse {
     let handle_request = async {
         let payload = form::read_json(parts, body, &api.memory_budget).await?;
-        let body_bytes = payload.bytes.clone();
+        let body_bytes = payload.body_bytes.clone();
         let call = api
             .authenticate_call(parts, payload, SIGNING_SERVICE, request_context)
             .await?;
@@ -129,7 +129,7 @@ pub async fn handle(
             error,
             override_field,
         }) => {
-            let (code, status, message) = error.parts();
+            let (code, status, message) = error.code_status_and_message();
             let mut json = json!({ "code": code, "message": message });
             if let Some(field) = override_field {
                 json["overridden_by"] = json!(field);
@@ -186,12 +186,16 @@ async fn run_command(
             "Admin commands must be sent with POST.",
         ));
     }
-    let available_commands = api.admin.commands.as_ref().ok_or(InvalidCommand::Unknown)?;
-    let command = available_commands.prepare(command_name, &parse_body(body)?)?;
+    let command_registry = api
+        .admin
+        .command_registry
+        .as_ref()
+        .ok_or(InvalidCommand::Unknown)?;
+    let command = command_registry.prepare(command_name, &parse_body(body)?)?;
     if !command.audited_arguments.is_empty() {
         let arguments = json!(command.audited_arguments).to_string();
         call.request_context
-            .trail()
+            .audit_trail()
             .record_admin_arguments(arguments);
     }
     let (config, identity) = authorize(api, call, Some(command.action)).await?;
@@ -224,7 +228,7 @@ async fn run_command(
         .get(ACCEPT)
         .and_then(|value| value.to_str().ok());
     if accepted_types.is_some_and(|types| types.contains(commands::EVENT_STREAM_MEDIA_TYPE)) {
-        Ok(command::stream_response(events))
+        Ok(command::event_stream_response(events))
     } else {
         command::wait_for_result_response(events).await
     }
@@ -263,9 +267,9 @@ async fn authorize_and_dispatch(
         Route::OpenApi => {
             let command_paths = api
                 .admin
-                .commands
+                .command_registry
                 .as_ref()
-                .map(|commands| commands.openapi_paths());
+                .map(|command_registry| command_registry.openapi_paths());
             commands::openapi_document(command_paths.unwrap_or_default())
         }
         Route::TrafficMetrics => process::traffic_metrics(api, &admin_handles()?),
@@ -328,14 +332,18 @@ fn parse_limit(
 fn describe_caller(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
     let condition_keys = caller::condition_keys(call, &iam_directory(config), principal);
-    let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG_ACTION];
+    let actions = [
+        GET_CLUSTER_ACTION,
+        UPDATE_CLUSTER_ACTION,
+        GET_AUDIT_LOG_ACTION,
+    ];
     let allowed_actions = actions.into_iter().filter(|action| {
         caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &condition_keys)
             .is_allowed
     });
     let arn_resource = principal.arn.rsplit(':').next().unwrap_or_default();
     json!({
-        "user": principal.name.as_deref().unwrap_or(arn_resource),
+        "user": principal.user_name.as_deref().unwrap_or(arn_resource),
         "arn": principal.arn,
         "root": principal.kind == PrincipalKind::Root,
         "temporary": call.session.is_some(),
@@ -357,25 +365,25 @@ struct ExplainRequest {
 
 fn explain_access(config: &Config, request: ExplainRequest) -> Result<Value, ApiError> {
     let ExplainRequest {
-        user,
+        user: user_or_access_key,
         action,
-        resource,
+        resource: resource_arn,
         context,
     } = request;
     let query = ExplainQuery {
-        user,
+        user_or_access_key,
         action,
-        resource,
+        resource_arn,
         condition_keys: context.into_iter().collect(),
     };
     let verdict = explain(config, &query).map_err(|error| invalid_request(error.to_string()))?;
     let Verdict {
-        principal_arn: principal,
+        principal_arn,
         action,
-        resource,
+        resource_arn,
         decision,
     } = verdict;
     Ok(json!({
-        "allowed": decision.is_allowed, "reason": decision.reason, "principal": principal, "action": action, "resource": resource,
+        "allowed": decision.is_allowed, "reason": decision.reason, "principal": principal_arn, "action": action, "resource": resource_arn,
     }))
 }

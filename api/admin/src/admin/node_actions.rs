@@ -56,7 +56,7 @@ async fn dispatch_node_action(
 ) -> Result<String, AdminError> {
     let action_result = match action {
         NodeAction::Add => node_actions::admit_nodes(metadata, vec![node_id]).await,
-        NodeAction::Drain => node_actions::drain(metadata, node_id, options.force).await,
+        NodeAction::Drain => node_actions::drain_node(metadata, node_id, options.force).await,
         NodeAction::Replace => {
             let replacement_id = options.replacement_id.ok_or_else(|| {
                 invalid_request(
@@ -64,7 +64,7 @@ async fn dispatch_node_action(
                      registered and be waiting to join.",
                 )
             })?;
-            node_actions::replace(metadata, node_id, NodeId(replacement_id)).await
+            node_actions::replace_node(metadata, node_id, NodeId(replacement_id)).await
         }
         NodeAction::Remove if options.force => {
             let outcome = node_actions::declare_lost(metadata, node_id, options.accept_loss).await;

@@ -1,7 +1,7 @@
 //! Admin endpoints that report which buckets the caller may use and which actions it may perform.
 //! Any authenticated caller may use these endpoints.
 
-use super::{CLUSTER_ARN, GET_CLUSTER, invalid_request, parse_limit};
+use super::{CLUSTER_ARN, GET_CLUSTER_ACTION, invalid_request, parse_limit};
 use crate::call::Call;
 use crate::response::ApiError;
 use crate::{ApiHandler, caller, iam};
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tenfour_access::Identity;
 use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::{Bucket, Config};
-use tenfour_ops::requester::{Probe, iam_directory};
+use tenfour_ops::requester::{PermissionProbe, iam_directory};
 use tenfour_types::{BucketId, BucketName};
 use tokio::task::spawn_blocking;
 
@@ -44,7 +44,8 @@ pub fn allowed_actions(
     identity: &Arc<Identity>,
     config: &Config,
 ) -> Result<Value, ApiError> {
-    let permission_checker = Probe::new(config, call.require_signer()?.0, identity.clone());
+    let permission_checker =
+        PermissionProbe::new(config, call.require_signer()?.0, identity.clone());
     let Some(bucket_name) = call.parameters.get("bucket") else {
         let mut actions = iam::allowed_actions(call, identity, config);
         let cluster_actions = CLUSTER_ACTIONS
@@ -70,13 +71,13 @@ pub fn allowed_actions(
     let key_prefix = call.parameters.get("prefix").unwrap_or_default();
     let actions =
         permission_checker.allowed_actions(bucket, key_prefix, call.parameters.get("key"));
-    let event_targets = if actions.contains(&"s3:PutBucketNotification") {
+    let event_target_arns = if actions.contains(&"s3:PutBucketNotification") {
         api.backend.event_targets().arns()
     } else {
         Vec::new()
     };
     Ok(
-        json!({ "actions": actions, "prefixes": permission_checker.granted_prefixes(bucket, key_prefix), "event_targets": event_targets }),
+        json!({ "actions": actions, "prefixes": permission_checker.prefixes_with_extra_access(bucket, key_prefix), "event_targets": event_target_arns }),
     )
 }
 
@@ -91,20 +92,20 @@ struct PageCursor {
 
 impl PageCursor {
     fn parse(token: &str) -> Option<Self> {
-        let (name, skip_count) = token.split_once('/')?;
-        let name = Some(name).filter(|name| !name.is_empty());
+        let (bucket_name, skip_count) = token.split_once('/')?;
+        let bucket_name = Some(bucket_name).filter(|name| !name.is_empty());
         Some(Self {
-            last_visible_bucket: name.map(BucketName::new).transpose().ok()?,
+            last_visible_bucket: bucket_name.map(BucketName::new).transpose().ok()?,
             hidden_buckets_to_skip: skip_count.parse().ok()?,
         })
     }
 
     fn to_token(&self) -> String {
-        let name = self
+        let bucket_name = self
             .last_visible_bucket
             .as_ref()
             .map_or("", BucketName::as_str);
-        format!("{name}/{}", self.hidden_buckets_to_skip)
+        format!("{bucket_name}/{}", self.hidden_buckets_to_skip)
     }
 }
 
@@ -160,7 +161,7 @@ pub async fn usable_buckets(
         invalid_request("Invalid pagination token: pass the `next` value from the previous page.")
     })?;
     let bucket_name_prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
-    let can_see_all_buckets = is_cluster_action_allowed(call, identity, config, GET_CLUSTER);
+    let can_see_all_buckets = is_cluster_action_allowed(call, identity, config, GET_CLUSTER_ACTION);
     let checker_inputs = (
         config.clone(),
         call.require_signer()?.0.clone(),
@@ -169,7 +170,7 @@ pub async fn usable_buckets(
     // Evaluating the policies of thousands of buckets would stall an async worker.
     let task = spawn_blocking(move || {
         let (config, requester, identity) = checker_inputs;
-        let permission_checker = Probe::new(&config, &requester, identity);
+        let permission_checker = PermissionProbe::new(&config, &requester, identity);
         let start_after = cursor.last_visible_bucket.clone();
         let start_after = start_after
             .as_ref()
@@ -187,8 +188,9 @@ pub async fn usable_buckets(
     let (page, next_cursor) = task
         .await
         .map_err(|error| ApiError::new("InternalError", 500, error.to_string()))?;
-    let can_see_usage =
-        |bucket: &Bucket| can_see_all_buckets || identity.owner.as_ref() == Some(&bucket.owner);
+    let can_see_usage = |bucket: &Bucket| {
+        can_see_all_buckets || identity.canonical_id.as_ref() == Some(&bucket.owner)
+    };
     let usage_bucket_ids: Vec<BucketId> = page
         .iter()
         .filter(|bucket| can_see_usage(bucket))
@@ -212,7 +214,7 @@ pub async fn usable_buckets(
     let buckets = page.iter().map(|bucket| {
         let usage = can_see_usage(bucket).then(|| remaining_usages.next()).flatten().map(|usage| {
             let quota = Quota::from_settings(&config.bucket_settings(bucket.id));
-            json!({ "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.objects, "quota_bytes": quota.bytes })
+            json!({ "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
         });
         json!({ "name": bucket.name.as_str(), "created_ms": bucket.created_ms, "usage": usage })
     });
@@ -237,7 +239,7 @@ mod tests {
         };
         let buckets: Vec<Bucket> = (0..9000).map(make_bucket).collect();
         let visible_ids = [2500, 2501, 2502, 8999];
-        let is_visible = |make_bucket: &Bucket| visible_ids.contains(&make_bucket.id.0);
+        let is_visible = |bucket: &Bucket| visible_ids.contains(&bucket.id.0);
         let (mut listed_buckets, mut next_cursor) = (Vec::new(), Some(PageCursor::default()));
         while let Some(cursor) = next_cursor {
             let start_after = cursor.last_visible_bucket.clone();
@@ -250,7 +252,7 @@ mod tests {
             );
             let remaining_buckets = buckets
                 .iter()
-                .filter(|make_bucket| Some(&make_bucket.name) > start_after.as_ref());
+                .filter(|bucket| Some(&bucket.name) > start_after.as_ref());
             let page;
             (page, next_cursor) = find_page(remaining_buckets, cursor, 2, is_visible);
             assert!(page.len() <= 2);

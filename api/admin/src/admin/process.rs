@@ -11,7 +11,7 @@ use tenfour_ops::audit::{AuditLog, RECENT_REQUESTS_MAX};
 use tenfour_ops::counters::RequestLatency;
 
 /// Default number of entries that `recent_requests` returns.
-const DEFAULT_REQUEST_LIMIT: usize = 200;
+const DEFAULT_RECENT_REQUEST_COUNT: usize = 200;
 
 /// Returns the gateway's counters and latencies since startup.
 pub fn traffic_metrics(api: &ApiHandler, handles: &AdminHandles<'_>) -> Value {
@@ -48,7 +48,11 @@ fn latency_json(
 
 /// Returns the most recent requests, newest first.
 pub fn recent_requests(audit_log: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
-    let max_requests = parse_limit(parameters, DEFAULT_REQUEST_LIMIT, RECENT_REQUESTS_MAX)?;
+    let max_requests = parse_limit(
+        parameters,
+        DEFAULT_RECENT_REQUEST_COUNT,
+        RECENT_REQUESTS_MAX,
+    )?;
     let audit_lines = audit_log.recent_request_lines(max_requests).ok_or_else(|| {
         let message = "This gateway does not keep recent requests. Enable its console (`console` in \
              gateway.toml) to keep them.";

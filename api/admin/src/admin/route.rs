@@ -1,7 +1,7 @@
 //! Routes of the admin API, and the permission that each requires.
 
 use super::super::response::ApiError;
-use super::{ADMIN_PATH_PREFIX, GET_AUDIT_LOG_ACTION, GET_CLUSTER, UPDATE_CLUSTER};
+use super::{ADMIN_PATH_PREFIX, GET_AUDIT_LOG_ACTION, GET_CLUSTER_ACTION, UPDATE_CLUSTER_ACTION};
 use hyper::Method;
 use tenfour_types::NodeId;
 
@@ -117,9 +117,9 @@ impl Route {
             | Self::ExplainAccess
             | Self::History
             | Self::ReplicasAndBackups
-            | Self::Deployment => Some(GET_CLUSTER),
+            | Self::Deployment => Some(GET_CLUSTER_ACTION),
             Self::Audit => Some(GET_AUDIT_LOG_ACTION),
-            Self::NodeAction(..) => Some(UPDATE_CLUSTER),
+            Self::NodeAction(..) => Some(UPDATE_CLUSTER_ACTION),
         }
     }
 }

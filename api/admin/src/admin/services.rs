@@ -37,22 +37,22 @@ pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError
     let ClusterResponse::Backups(backups) = response else {
         return Err(ReportError::UnexpectedResponse("the metadata service".to_owned()).into());
     };
-    let backups = backups.retained.iter().rev().map(|backup| json!({ "number": backup.number, "taken_ms": backup.taken_ms, "bytes": backup.bytes }));
-    Ok(json!({ "replicas": replicas_json(&status), "backups": backups.collect::<Vec<_>>() }))
+    let backups_json = backups.retained.iter().rev().map(|backup| json!({ "number": backup.number, "taken_ms": backup.taken_ms, "bytes": backup.bytes }));
+    Ok(json!({ "replicas": replicas_json(&status), "backups": backups_json.collect::<Vec<_>>() }))
 }
 
 fn replicas_json(status: &MetadataStatus) -> Vec<Value> {
     let responding_replicas = status.replicas.iter().map(|(address, replica_status)| {
-        let groups = replica_status.groups.iter().map(|group_status| {
+        let raft_groups_json = replica_status.groups.iter().map(|group_status| {
             let authoritative_status = status.group_status(group_status.group).unwrap_or(group_status);
             json!({
                 "group": group_status.group.0,
-                "leader": status.leader(group_status.group) == Some(replica_status.replica_id),
+                "leader": status.leader_id(group_status.group) == Some(replica_status.replica_id),
                 "voter": authoritative_status.voters.contains(&replica_status.replica_id),
                 "entries_behind": authoritative_status.applied_index.saturating_sub(group_status.applied_index),
             })
         });
-        json!({ "id": replica_status.replica_id, "address": address.to_string(), "groups": groups.collect::<Vec<_>>() })
+        json!({ "id": replica_status.replica_id, "address": address.to_string(), "groups": raft_groups_json.collect::<Vec<_>>() })
     });
     let unreachable_replicas = status
         .unreachable_addresses

@@ -35,7 +35,8 @@ const PAGE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self';
 /// Content security policy of a stored object opened as a document. The document can be viewed and
 /// can start downloads, but cannot run scripts.
 const OBJECT_CSP: &str = "sandbox allow-downloads";
-const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
+const CROSS_ORIGIN_OPENER_POLICY: HeaderName =
+    HeaderName::from_static("cross-origin-opener-policy");
 /// The header in which a browser states how it will use the response. Scripts cannot forge this
 /// header.
 const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
@@ -128,7 +129,10 @@ impl ConsoleHandler {
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        headers.insert(OPENER_POLICY, HeaderValue::from_static("same-origin"));
+        headers.insert(
+            CROSS_ORIGIN_OPENER_POLICY,
+            HeaderValue::from_static("same-origin"),
+        );
         headers
             .entry(CACHE_CONTROL)
             .or_insert(HeaderValue::from_static("no-store"));
@@ -178,11 +182,11 @@ fn asset_response(asset: &'static Asset, request_headers: &HeaderMap) -> HttpRes
     } else {
         HttpResponse::new(Body::from(bytes::Bytes::from_static(asset.bytes)))
     };
-    let request_headers = response.headers_mut();
-    request_headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
+    let response_headers = response.headers_mut();
+    response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
     if !is_html {
-        request_headers.insert(ETAG, HeaderValue::from_static(asset.etag));
-        request_headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        response_headers.insert(ETAG, HeaderValue::from_static(asset.etag));
+        response_headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
     response
 }

@@ -67,12 +67,12 @@ impl SignInHandler {
             let _permit = self
                 .request_permits
                 .try_acquire()
-                .map_err(|_| SignInError::busy())?;
+                .map_err(|_| SignInError::too_many_sign_ins())?;
             let attempt = SignInAttempt::new();
             let authorization_url = provider
                 .client
                 .authorization_url(
-                    self.issuers.get(&provider.url),
+                    self.issuers.for_url(&provider.url),
                     &attempt,
                     &build_callback_url(parts, is_tls),
                 )
@@ -97,14 +97,14 @@ impl SignInHandler {
         let finish_attempt = async {
             let query = parse_query(parts);
             let (attempt, provider_name) =
-                attempt_from_cookie(parts).ok_or_else(SignInError::expired)?;
+                attempt_from_cookie(parts).ok_or_else(SignInError::attempt_expired)?;
             let provider = self
                 .providers
                 .iter()
                 .find(|provider| provider.name == provider_name);
             let provider = provider.ok_or_else(|| SignInError::unknown_provider(&provider_name))?;
             if !attempt.matches_state(query.get("state").unwrap_or_default()) {
-                return Err(SignInError::expired());
+                return Err(SignInError::attempt_expired());
             }
             // All providers share the callback URL. Check the issuer, so that an authorization code
             // is sent only to the provider that issued it (RFC 9207).
@@ -116,26 +116,26 @@ impl SignInHandler {
                     "the response's issuer is not the identity provider that the sign-in was started with",
                 ));
             }
-            if let Some(reason) = query.get("error") {
+            if let Some(error_code) = query.get("error") {
                 return Err(SignInError::rejected(
-                    query.get("error_description").unwrap_or(reason),
+                    query.get("error_description").unwrap_or(error_code),
                 ));
             }
-            let code = query
+            let authorization_code = query
                 .get("code")
                 .filter(|code| !code.is_empty())
-                .ok_or_else(SignInError::expired)?;
+                .ok_or_else(SignInError::attempt_expired)?;
             let _permit = self
                 .request_permits
                 .try_acquire()
-                .map_err(|_| SignInError::busy())?;
+                .map_err(|_| SignInError::too_many_sign_ins())?;
             let callback_url = build_callback_url(parts, is_tls);
             let id_token = provider
                 .client
                 .exchange_code(
-                    self.issuers.get(&provider.url),
+                    self.issuers.for_url(&provider.url),
                     &attempt,
-                    code,
+                    authorization_code,
                     &callback_url,
                 )
                 .await?;
@@ -188,10 +188,10 @@ fn attempt_from_cookie(parts: &Parts) -> Option<(SignInAttempt, String)> {
         .get_all(COOKIE)
         .into_iter()
         .filter_map(|header_value| header_value.to_str().ok());
-    let mut cookie_headers = cookie_headers
-        .flat_map(|cookie_headers| cookie_headers.split(';'))
+    let mut cookies = cookie_headers
+        .flat_map(|cookie_header| cookie_header.split(';'))
         .filter_map(|cookie| cookie.trim().split_once('='));
-    let (_, value) = cookie_headers.find(|(name, _)| *name == COOKIE_NAME)?;
+    let (_, value) = cookies.find(|(name, _)| *name == COOKIE_NAME)?;
     let (secret, provider_name) = value.split_once('.')?;
     Some((
         SignInAttempt::from_secret(secret)?,

@@ -6,16 +6,16 @@ use crate::response::{ApiError, Xml};
 
 pub(super) fn get_account_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let directory = ctx.directory;
-    let version_count = directory
+    let policy_version_count = directory
         .customer_policies()
         .map(|policy| policy.versions.len())
         .sum();
-    let counts = [
+    let counts_and_quotas = [
         ("Users", directory.users().count()),
         ("Groups", directory.groups().count()),
         ("Roles", directory.roles().count()),
         ("Policies", directory.customer_policies().count()),
-        ("PolicyVersionsInUse", version_count),
+        ("PolicyVersionsInUse", policy_version_count),
         ("Providers", directory.providers().count()),
         ("AccountAccessKeysPresent", directory.root_keys().count()),
         ("AccessKeysPerUserQuota", 2),
@@ -35,24 +35,26 @@ pub(super) fn get_account_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError
         ("ServerCertificates", 0),
         ("AccountSigningCertificatesPresent", 0),
     ];
-    let entries = counts.iter().fold(Xml::default(), |xml, (name, count)| {
-        xml.element(
-            "entry",
-            Xml::default()
-                .text("key", name)
-                .text("value", count.to_string()),
-        )
-    });
+    let entries = counts_and_quotas
+        .iter()
+        .fold(Xml::default(), |xml, (name, count)| {
+            xml.element(
+                "entry",
+                Xml::default()
+                    .text_element("key", name)
+                    .text_element("value", count.to_string()),
+            )
+        });
     Ok(Xml::default().element("SummaryMap", entries))
 }
 
-pub(super) fn list_aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_account_aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
         .text_member_list("AccountAliases", ctx.directory.account_alias())
-        .text("IsTruncated", "false"))
+        .text_element("IsTruncated", "false"))
 }
 
-pub(super) fn create_alias(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn create_account_alias(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((
         ctx.directory
             .set_account_alias(Some(ctx.required_parameter("AccountAlias")?))?,
@@ -60,7 +62,7 @@ pub(super) fn create_alias(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn delete_alias(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete_account_alias(ctx: &CallContext<'_>) -> ChangeResult {
     let alias = ctx.required_parameter("AccountAlias")?;
     if ctx.directory.account_alias() != Some(alias) {
         let message = format!("The account alias {alias} cannot be found.");
@@ -82,5 +84,5 @@ pub(super) fn list_saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> 
 pub(super) fn list_server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
         .member_list("ServerCertificateMetadataList", [])
-        .text("IsTruncated", "false"))
+        .text_element("IsTruncated", "false"))
 }

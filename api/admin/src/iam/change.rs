@@ -7,7 +7,7 @@ use crate::ApiHandler;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
 use std::time::Duration;
-use tenfour_access::directory::{AccessKeyChange, Changes};
+use tenfour_access::directory::{AccessKeyChange, DirectoryChanges};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
 use tenfour_ops::requester::{Requester, iam_directory};
@@ -28,7 +28,7 @@ pub async fn run_and_commit(
     requester: &Requester,
     generated_values: &GeneratedValues,
     is_mutating: bool,
-    operation: impl Fn(&CallContext<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
+    operation: impl Fn(&CallContext<'_>) -> Result<(Option<DirectoryChanges>, Xml), ApiError> + Sync,
 ) -> Result<Xml, ApiError> {
     let backend = api.backend();
     // Run this gateway's changes one at a time, because concurrent changes would force each other
@@ -44,7 +44,7 @@ pub async fn run_and_commit(
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.refresh_config().await?;
         let identity = requester.identity(&config).map_err(OpError::from)?;
-        let (change, response) = {
+        let (identity_change, response) = {
             let directory = iam_directory(&config);
             let ctx = CallContext {
                 call,
@@ -62,7 +62,7 @@ pub async fn run_and_commit(
                 None => return Ok(response),
             }
         };
-        if try_commit_change(backend, change).await? {
+        if try_commit_change(backend, identity_change).await? {
             return Ok(response);
         }
     }
@@ -133,7 +133,7 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
 /// Converts changes to the IAM directory into the payload of the metadata service's
 /// `ChangeIdentities` command.
 fn to_identity_change(
-    changes: Changes,
+    changes: DirectoryChanges,
     config: &Config,
     generated_values: &GeneratedValues,
 ) -> IdentityChange {

@@ -15,7 +15,7 @@ const FILTERS_AND_LIST_ELEMENTS: [(&str, &str); 5] = [
     ("AWSManagedPolicy", "Policies"),
 ];
 
-enum Item<'a> {
+enum ListedEntity<'a> {
     User(&'a User),
     Group(&'a Group),
     Role(&'a Role),
@@ -23,7 +23,7 @@ enum Item<'a> {
 }
 
 pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let requested_filters = ctx.call.parameters.list("Filter");
+    let requested_filters = ctx.call.parameters.get_list("Filter");
     if let Some(unknown_filter) = requested_filters.iter().find(|requested_filter| {
         !FILTERS_AND_LIST_ELEMENTS
             .iter()
@@ -42,18 +42,18 @@ pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, Ap
     let policy_filter_index = |policy: &ManagedPolicy| if policy.is_builtin { 4 } else { 3 };
     let users = directory
         .users()
-        .map(|user| (0, user.arn(), Item::User(user)));
+        .map(|user| (0, user.arn(), ListedEntity::User(user)));
     let groups = directory
         .groups()
-        .map(|group| (1, group.arn(), Item::Group(group)));
+        .map(|group| (1, group.arn(), ListedEntity::Group(group)));
     let roles = directory
         .roles()
-        .map(|role| (2, role.arn(), Item::Role(role)));
+        .map(|role| (2, role.arn(), ListedEntity::Role(role)));
     let policies = directory.all_managed_policies().map(|policy| {
         (
             policy_filter_index(policy),
             policy.arn(),
-            Item::Policy(policy),
+            ListedEntity::Policy(policy),
         )
     });
     let items = users.chain(groups).chain(roles).chain(policies);
@@ -67,30 +67,30 @@ pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, Ap
     let mut members_by_list = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {
         let (list_index, xml) = match item {
-            Item::User(stored_user) => (0, render_user(ctx, stored_user)),
-            Item::Group(stored_group) => (1, render_group(stored_group)),
-            Item::Role(stored_role) => (2, render_role(stored_role)),
-            Item::Policy(policy) => (3, render_managed_policy(ctx, policy)),
+            ListedEntity::User(user) => (0, render_user(ctx, user)),
+            ListedEntity::Group(group) => (1, render_group(group)),
+            ListedEntity::Role(role) => (2, render_role(role)),
+            ListedEntity::Policy(policy) => (3, render_managed_policy(ctx, policy)),
         };
         members_by_list[list_index].push(xml);
     }
     let lists_xml = FILTERS_AND_LIST_ELEMENTS
         .iter()
         .zip(members_by_list)
-        .fold(Xml::default(), |xml, ((_, element_name), list)| {
-            xml.member_list(element_name, list)
+        .fold(Xml::default(), |xml, ((_, element_name), members)| {
+            xml.member_list(element_name, members)
         });
     Ok(lists_xml.append(pagination_xml))
 }
 
-fn render_policy_set(policy_set: &PolicySet, inline_list_name: &str) -> Xml {
+fn render_policy_set(policy_set: &PolicySet, inline_list_element_name: &str) -> Xml {
     let inline_policies = policy_set.inline.iter().map(|(name, document)| {
         Xml::default()
-            .text("PolicyName", name)
-            .text("PolicyDocument", render::encode_document(document))
+            .text_element("PolicyName", name)
+            .text_element("PolicyDocument", render::encode_policy_document(document))
     });
     Xml::default()
-        .member_list(inline_list_name, inline_policies)
+        .member_list(inline_list_element_name, inline_policies)
         .member_list(
             "AttachedManagedPolicies",
             policy_set
@@ -121,10 +121,14 @@ fn render_role(role: &Role) -> Xml {
 }
 
 fn render_managed_policy(ctx: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
-    let versions = policy.versions.iter().rev().map(|(number, version)| {
-        Xml::default()
-            .text("Document", render::encode_document(&version.text))
-            .append(render::policy_version(policy, *number, version))
-    });
+    let versions = policy
+        .versions
+        .iter()
+        .rev()
+        .map(|(version_number, version)| {
+            Xml::default()
+                .text_element("Document", render::encode_policy_document(&version.text))
+                .append(render::policy_version(policy, *version_number, version))
+        });
     render::policy_details(ctx.directory, policy).member_list("PolicyVersionList", versions)
 }

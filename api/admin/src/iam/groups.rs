@@ -18,7 +18,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_group(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let group = ctx.directory.group(ctx.required_parameter("GroupName")?)?;
     let members = ctx
         .directory
@@ -30,12 +30,12 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .append(members_xml))
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let prefix = ctx.get("PathPrefix").unwrap_or("/");
+pub(super) fn list_groups(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let path_prefix = ctx.optional_parameter("PathPrefix").unwrap_or("/");
     let groups = ctx
         .directory
         .groups()
-        .filter(|group| group.path().starts_with(prefix));
+        .filter(|group| group.path().starts_with(path_prefix));
     render_page(
         ctx,
         "Groups",
@@ -54,10 +54,12 @@ pub(super) fn list_groups_for_user(ctx: &CallContext<'_>) -> Result<Xml, ApiErro
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required_parameter("GroupName")?;
-    let changes = ctx
-        .directory
-        .update_group(name, ctx.get("NewGroupName"), ctx.get("NewPath"))?;
+    let group_name = ctx.required_parameter("GroupName")?;
+    let changes = ctx.directory.update_group(
+        group_name,
+        ctx.optional_parameter("NewGroupName"),
+        ctx.optional_parameter("NewPath"),
+    )?;
     Ok((changes, Xml::default()))
 }
 
@@ -69,11 +71,11 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn add_user(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn add_user_to_group(ctx: &CallContext<'_>) -> ChangeResult {
     set_membership(ctx, true)
 }
 
-pub(super) fn remove_user(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn remove_user_from_group(ctx: &CallContext<'_>) -> ChangeResult {
     set_membership(ctx, false)
 }
 

@@ -20,24 +20,24 @@ pub(super) fn create_access_key(ctx: &CallContext<'_>) -> ChangeResult {
     let generated_values = ctx.generated_values;
     let changes = ctx.directory.create_key(
         &user.entity.name,
-        &generated_values.access_key,
+        &generated_values.access_key_id,
         &generated_values.creation,
     )?;
     let key = AccessKeyInfo {
-        access_key: &generated_values.access_key,
+        access_key: &generated_values.access_key_id,
         is_enabled: true,
         created_s: generated_values.creation.now_s,
     };
-    let xml = render::key(Some(&user.entity.name), key)
-        .text("SecretAccessKey", &generated_values.secret_key);
+    let xml = render::access_key_metadata(Some(&user.entity.name), key)
+        .text_element("SecretAccessKey", &generated_values.secret_key);
     Ok((changes, Xml::default().element("AccessKey", xml)))
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_access_keys(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let render_keys = |user_name, keys: Vec<AccessKeyInfo<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
         render_page(ctx, "AccessKeyMetadata", keys, |key| {
-            render::key(user_name, key)
+            render::access_key_metadata(user_name, key)
         })
     };
     if ctx.targets_root() {
@@ -50,7 +50,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     )
 }
 
-pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn update_access_key(ctx: &CallContext<'_>) -> ChangeResult {
     let is_enabled = match ctx.required_parameter("Status")? {
         "Active" => true,
         "Inactive" => false,
@@ -70,7 +70,7 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
+pub(super) fn delete_access_key(ctx: &CallContext<'_>) -> ChangeResult {
     let access_key_id = ctx.required_parameter("AccessKeyId")?;
     let key_owns_buckets = !ctx.config.buckets_owned_by(access_key_id).is_empty();
     Ok((
@@ -119,19 +119,19 @@ pub(super) async fn append_last_use(
     response: Xml,
 ) -> Result<Xml, ApiError> {
     let last_use =
-        key_usage::fetch_last_use(backend, call.parameters.required("AccessKeyId")?).await?;
+        key_usage::fetch_last_use(backend, call.parameters.get_required("AccessKeyId")?).await?;
     let last_use_xml = match last_use {
         Some(last_use) => Xml::default()
-            .text(
+            .text_element(
                 "LastUsedDate",
                 render::format_date(last_use.used_at_ms / 1000),
             )
-            .text("ServiceName", last_use.service)
-            .text("Region", last_use.region),
+            .text_element("ServiceName", last_use.service)
+            .text_element("Region", last_use.region),
         // Matches the AWS response for a key that was never used.
         None => Xml::default()
-            .text("ServiceName", "N/A")
-            .text("Region", "N/A"),
+            .text_element("ServiceName", "N/A")
+            .text_element("Region", "N/A"),
     };
     Ok(response.element("AccessKeyLastUsed", last_use_xml))
 }

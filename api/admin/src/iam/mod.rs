@@ -32,7 +32,7 @@ use view::{CallContext, GeneratedValues, ResourceKind};
 
 /// The implementation of an IAM operation.
 #[derive(Clone, Copy)]
-enum Handler {
+enum OperationHandler {
     /// A read-only operation.
     Read(fn(&CallContext<'_>) -> Result<Xml, ApiError>),
     /// An operation that returns changes to commit.
@@ -40,7 +40,7 @@ enum Handler {
 }
 
 /// The changes to commit, and the response to send once they are committed.
-type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
+type ChangeResult = Result<(tenfour_access::directory::DirectoryChanges, Xml), ApiError>;
 
 /// Returns false if the call was signed with temporary credentials from `GetSessionToken` or
 /// `GetFederationToken`. If such a session could use IAM, it could create an access key that
@@ -69,26 +69,26 @@ pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
         return Err(ApiError::new("InvalidAction", 400, message));
     };
     let generated_values = GeneratedValues::new();
-    let operation = |ctx: &CallContext<'_>| {
+    let authorize_and_run = |ctx: &CallContext<'_>| {
         authorize(ctx, *resource_kind, &ctx.resource_arn(*resource_kind))?;
         if let Some(new_arn) = ctx.arn_after_rename() {
             authorize(ctx, *resource_kind, &new_arn)?;
         }
         match handler {
-            Handler::Read(read) => Ok((None, read(ctx)?)),
-            Handler::Change(compute_changes) => {
+            OperationHandler::Read(read) => Ok((None, read(ctx)?)),
+            OperationHandler::Change(compute_changes) => {
                 compute_changes(ctx).map(|(changes, response)| (Some(changes), response))
             }
         }
     };
-    let is_mutating = matches!(handler, Handler::Change(_));
+    let is_mutating = matches!(handler, OperationHandler::Change(_));
     let response = change::run_and_commit(
         api,
         call,
         requester,
         &generated_values,
         is_mutating,
-        operation,
+        authorize_and_run,
     )
     .await?;
     if call.operation_name == "GetAccessKeyLastUsed" {
@@ -110,6 +110,6 @@ fn authorize(
         ctx.caller_identity,
         &action,
         resource_arn,
-        &ctx.condition_context(resource_kind),
+        &ctx.build_condition_keys(resource_kind),
     )
 }

@@ -4,7 +4,7 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 
 const DEFAULT_PAGE_SIZE: usize = 100;
-const MAX_PAGE_SIZE: usize = 1000;
+const PAGE_SIZE_MAX: usize = 1000;
 
 /// Renders one page of a list. `items` yields each item with its name. Items are sorted by name,
 /// ignoring case. The `Marker` for the next page is the last name on this page, in lower case.
@@ -25,18 +25,20 @@ pub fn paginate<T>(
     ctx: &CallContext<'_>,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
 ) -> Result<(Vec<T>, Xml), ApiError> {
-    let max_items = match ctx.get("MaxItems").map(str::parse) {
+    let max_items = match ctx.optional_parameter("MaxItems").map(str::parse) {
         None => DEFAULT_PAGE_SIZE,
-        Some(Ok(count)) if (1..=MAX_PAGE_SIZE).contains(&count) => count,
+        Some(Ok(count)) if (1..=PAGE_SIZE_MAX).contains(&count) => count,
         Some(_) => {
             let message = format!(
                 "The specified value for maxItems is invalid: it must be between 1 and \
-                 {MAX_PAGE_SIZE}."
+                 {PAGE_SIZE_MAX}."
             );
             return Err(ApiError::new("ValidationError", 400, message));
         }
     };
-    let marker = ctx.get("Marker").map(str::to_ascii_lowercase);
+    let marker = ctx
+        .optional_parameter("Marker")
+        .map(str::to_ascii_lowercase);
     let items = items
         .into_iter()
         .map(|(name, item)| (name.as_ref().to_ascii_lowercase(), item));
@@ -51,7 +53,7 @@ pub fn paginate<T>(
         .map(|(name, _)| name.clone())
         .filter(|_| is_truncated);
     let pagination_xml = Xml::default()
-        .text("IsTruncated", is_truncated.to_string())
+        .text_element("IsTruncated", is_truncated.to_string())
         .optional_text_element("Marker", next_marker);
     Ok((
         remaining_items.into_iter().map(|(_, item)| item).collect(),

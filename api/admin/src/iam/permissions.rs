@@ -10,10 +10,10 @@ use tenfour_access::directory::PolicyHolder;
 /// Returns the user, group or role that the call applies to. The operation's name, such as
 /// `PutGroupPolicy`, determines which of the three it is.
 fn policy_holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
-    let action_mentions = |kind: &str| ctx.call.operation_name.contains(kind);
-    Ok(if action_mentions("User") {
+    let operation_name_contains = |holder_kind: &str| ctx.call.operation_name.contains(holder_kind);
+    Ok(if operation_name_contains("User") {
         PolicyHolder::User(ctx.required_parameter("UserName")?)
-    } else if action_mentions("Group") {
+    } else if operation_name_contains("Group") {
         PolicyHolder::Group(ctx.required_parameter("GroupName")?)
     } else {
         PolicyHolder::Role(ctx.required_parameter("RoleName")?)
@@ -32,18 +32,18 @@ pub(super) fn put(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_inline_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (holder, policy_name) = (policy_holder(ctx)?, ctx.required_parameter("PolicyName")?);
     let document = ctx.directory.inline_policy(holder, policy_name)?;
     let (element_name, holder_name) = match holder {
-        PolicyHolder::User(policy_name) => ("UserName", policy_name),
-        PolicyHolder::Group(policy_name) => ("GroupName", policy_name),
-        PolicyHolder::Role(policy_name) => ("RoleName", policy_name),
+        PolicyHolder::User(user_name) => ("UserName", user_name),
+        PolicyHolder::Group(group_name) => ("GroupName", group_name),
+        PolicyHolder::Role(role_name) => ("RoleName", role_name),
     };
     let response = Xml::default()
-        .text(element_name, holder_name)
-        .text("PolicyName", policy_name);
-    Ok(response.text("PolicyDocument", render::encode_document(document)))
+        .text_element(element_name, holder_name)
+        .text_element("PolicyName", policy_name);
+    Ok(response.text_element("PolicyDocument", render::encode_policy_document(document)))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
@@ -55,8 +55,8 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let names = ctx
+pub(super) fn list_inline_policies(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let policy_names = ctx
         .directory
         .policy_set_of(policy_holder(ctx)?)?
         .inline
@@ -64,7 +64,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     render_page(
         ctx,
         "PolicyNames",
-        names.map(|name| (name.as_str(), name)),
+        policy_names.map(|name| (name.as_str(), name)),
         |name| Xml::text_node(name),
     )
 }
@@ -86,7 +86,7 @@ pub(super) fn detach(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn list_attached_policies(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let arns = ctx
+    let policy_arns = ctx
         .directory
         .policy_set_of(policy_holder(ctx)?)?
         .attached
@@ -94,7 +94,7 @@ pub(super) fn list_attached_policies(ctx: &CallContext<'_>) -> Result<Xml, ApiEr
     render_page(
         ctx,
         "AttachedPolicies",
-        arns.map(|arn| (arn.as_str(), arn)),
+        policy_arns.map(|arn| (arn.as_str(), arn)),
         |arn| render::attached_policy(arn),
     )
 }

@@ -16,7 +16,7 @@ fn requested_policy<'a>(ctx: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiE
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let (document, description) = (
         ctx.required_parameter("PolicyDocument")?,
-        ctx.get("Description"),
+        ctx.optional_parameter("Description"),
     );
     let spec = ctx.entity_spec("PolicyName")?;
     let (changes, policy) =
@@ -28,17 +28,17 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element(
         "Policy",
         render::policy_details(ctx.directory, requested_policy(ctx)?),
     ))
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let path_prefix = ctx.get("PathPrefix").unwrap_or("/");
-    let scope = ctx.get("Scope").unwrap_or("All");
-    let only_attached = ctx.get("OnlyAttached") == Some("true");
+pub(super) fn list_policies(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let path_prefix = ctx.optional_parameter("PathPrefix").unwrap_or("/");
+    let scope = ctx.optional_parameter("Scope").unwrap_or("All");
+    let only_attached = ctx.optional_parameter("OnlyAttached") == Some("true");
     let policies = ctx.directory.all_managed_policies().filter(|policy| {
         let is_in_scope = match scope {
             "AWS" => policy.is_builtin,
@@ -82,7 +82,7 @@ pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
         ctx.required_parameter("PolicyArn")?,
         ctx.required_parameter("PolicyDocument")?,
     );
-    let is_default = ctx.get("SetAsDefault") == Some("true");
+    let is_default = ctx.optional_parameter("SetAsDefault") == Some("true");
     let (changes, version_number) = ctx.directory.add_policy_version(
         arn,
         document,
@@ -90,9 +90,9 @@ pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
         &ctx.generated_values.creation,
     )?;
     let xml = Xml::default()
-        .text("VersionId", render::version(version_number))
-        .text("IsDefaultVersion", is_default.to_string())
-        .text(
+        .text_element("VersionId", render::format_version_id(version_number))
+        .text_element("IsDefaultVersion", is_default.to_string())
+        .text_element(
             "CreateDate",
             render::format_date(ctx.generated_values.creation.now_s),
         );
@@ -105,7 +105,8 @@ pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .versions
         .get(&version_number)
         .ok_or_else(|| no_such_version_error(&policy.arn(), version_number))?;
-    let xml = Xml::default().text("Document", render::encode_document(&version.text));
+    let xml =
+        Xml::default().text_element("Document", render::encode_policy_document(&version.text));
     Ok(Xml::default().element(
         "PolicyVersion",
         xml.append(render::policy_version(policy, version_number, version)),
@@ -120,7 +121,7 @@ pub(super) fn list_versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .map(|(version_number, version)| render::policy_version(policy, *version_number, version));
     Ok(Xml::default()
         .member_list("Versions", versions_xml)
-        .text("IsTruncated", "false"))
+        .text_element("IsTruncated", "false"))
 }
 
 pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
@@ -156,7 +157,7 @@ pub(super) fn tag_policy(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag_policy(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.list("TagKeys");
+    let tag_keys = ctx.call.parameters.get_list("TagKeys");
     let arn = ctx.required_parameter("PolicyArn")?;
     let changes = ctx.directory.update_policy_tags(arn, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
@@ -175,11 +176,11 @@ pub(super) fn list_tags(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 /// Lists the users, groups and roles that use a policy.
-pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_entities_for_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
-    let usage_filter = ctx.get("PolicyUsageFilter");
+    let usage_filter = ctx.optional_parameter("PolicyUsageFilter");
     let is_requested = |entity_type: &str| {
-        ctx.get("EntityFilter")
+        ctx.optional_parameter("EntityFilter")
             .is_none_or(|filter| filter == entity_type)
     };
     let uses_policy = |attached_arns: &std::collections::BTreeSet<String>,
@@ -193,8 +194,8 @@ pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     };
     let render_entity = |entity_type: &str, entity: &Entity| {
         Xml::default()
-            .text(&format!("{entity_type}Name"), &entity.name)
-            .text(&format!("{entity_type}Id"), &entity.id)
+            .text_element(&format!("{entity_type}Name"), &entity.name)
+            .text_element(&format!("{entity_type}Id"), &entity.id)
     };
     let groups = directory
         .groups()
@@ -218,5 +219,5 @@ pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             "PolicyRoles",
             roles.map(|role| render_entity("Role", &role.entity)),
         )
-        .text("IsTruncated", "false"))
+        .text_element("IsTruncated", "false"))
 }

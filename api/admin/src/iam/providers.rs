@@ -15,7 +15,7 @@ fn requested_provider_arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError
 fn list_parameter_as_set(ctx: &CallContext<'_>, parameter_name: &str) -> BTreeSet<String> {
     ctx.call
         .parameters
-        .list(parameter_name)
+        .get_list(parameter_name)
         .into_iter()
         .map(str::to_owned)
         .collect()
@@ -36,7 +36,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
         ctx.parse_tags()?,
         &ctx.generated_values.creation,
     )?;
-    let response = Xml::default().text("OpenIDConnectProviderArn", provider.arn());
+    let response = Xml::default().text_element("OpenIDConnectProviderArn", provider.arn());
     let tags = render::tags(&provider.tags).collect::<Vec<_>>();
     Ok((
         changes,
@@ -48,21 +48,21 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_provider(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let provider = ctx.directory.provider(requested_provider_arn(ctx)?)?;
     Ok(Xml::default()
-        .text("Url", &provider.name)
+        .text_element("Url", &provider.name)
         .text_member_list("ClientIDList", &provider.client_ids)
         .text_member_list("ThumbprintList", &provider.thumbprints)
-        .text("CreateDate", render::format_date(provider.created_s))
+        .text_element("CreateDate", render::format_date(provider.created_s))
         .member_list("Tags", render::tags(&provider.tags)))
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list_providers(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let arn_elements = ctx
         .directory
         .providers()
-        .map(|provider| Xml::default().text("Arn", provider.arn()));
+        .map(|provider| Xml::default().text_element("Arn", provider.arn()));
     Ok(Xml::default().member_list("OpenIDConnectProviderList", arn_elements))
 }
 
@@ -74,7 +74,10 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-fn update(ctx: &CallContext<'_>, modify: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
+fn update_requested_provider(
+    ctx: &CallContext<'_>,
+    modify: impl FnOnce(&mut OidcProvider),
+) -> ChangeResult {
     Ok((
         ctx.directory
             .update_provider(requested_provider_arn(ctx)?, modify)?,
@@ -83,21 +86,21 @@ fn update(ctx: &CallContext<'_>, modify: impl FnOnce(&mut OidcProvider)) -> Chan
 }
 
 pub(super) fn update_thumbprints(ctx: &CallContext<'_>) -> ChangeResult {
-    update(ctx, |provider| {
+    update_requested_provider(ctx, |provider| {
         provider.thumbprints = requested_thumbprints(ctx);
     })
 }
 
 pub(super) fn add_client_id(ctx: &CallContext<'_>) -> ChangeResult {
     let client_id = ctx.required_parameter("ClientID")?;
-    update(ctx, |provider| {
+    update_requested_provider(ctx, |provider| {
         provider.client_ids.extend([client_id.to_owned()]);
     })
 }
 
 pub(super) fn remove_client_id(ctx: &CallContext<'_>) -> ChangeResult {
     let client_id = ctx.required_parameter("ClientID")?;
-    update(ctx, |provider| {
+    update_requested_provider(ctx, |provider| {
         provider
             .client_ids
             .retain(|existing_id| existing_id != client_id);
@@ -106,12 +109,12 @@ pub(super) fn remove_client_id(ctx: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn tag_provider(ctx: &CallContext<'_>) -> ChangeResult {
     let tags = ctx.parse_tags()?;
-    update(ctx, |provider| provider.tags.extend(tags))
+    update_requested_provider(ctx, |provider| provider.tags.extend(tags))
 }
 
 pub(super) fn untag_provider(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.list("TagKeys");
-    update(ctx, |provider| {
+    let tag_keys = ctx.call.parameters.get_list("TagKeys");
+    update_requested_provider(ctx, |provider| {
         provider
             .tags
             .retain(|key, _| !tag_keys.contains(&key.as_str()));

@@ -12,7 +12,10 @@ fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
 }
 
 fn parse_max_session_duration_s(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
-    let seconds = ctx.get("MaxSessionDuration").map(str::parse).transpose();
+    let seconds = ctx
+        .optional_parameter("MaxSessionDuration")
+        .map(str::parse)
+        .transpose();
     seconds.map_err(|_| {
         ApiError::new(
             "ValidationError",
@@ -25,13 +28,13 @@ fn parse_max_session_duration_s(ctx: &CallContext<'_>) -> Result<Option<u32>, Ap
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let role_update = RoleUpdate {
         trust_policy: Some(ctx.required_parameter("AssumeRolePolicyDocument")?),
-        description: ctx.get("Description"),
+        description: ctx.optional_parameter("Description"),
         max_session_duration_s: parse_max_session_duration_s(ctx)?,
     };
-    let boundary_arn = ctx.get("PermissionsBoundary");
-    let spec = ctx.entity_spec("RoleName")?;
+    let boundary_arn = ctx.optional_parameter("PermissionsBoundary");
+    let entity_spec = ctx.entity_spec("RoleName")?;
     let (changes, role) = ctx.directory.create_role(
-        spec,
+        entity_spec,
         boundary_arn,
         role_update,
         &ctx.generated_values.creation,
@@ -42,7 +45,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_role(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let role = requested_role(ctx)?;
     let trust_policy = ctx
         .directory
@@ -56,8 +59,8 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     ))
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let path_prefix = ctx.get("PathPrefix").unwrap_or("/");
+pub(super) fn list_roles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let path_prefix = ctx.optional_parameter("PathPrefix").unwrap_or("/");
     let roles = ctx
         .directory
         .roles()
@@ -85,16 +88,16 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
-    let (name, description) = (
+    let (role_name, description) = (
         ctx.required_parameter("RoleName")?,
         ctx.call.parameters.get_allowing_empty("Description"),
     );
-    let mut role = ctx.directory.role(name)?.clone();
+    let mut role = ctx.directory.role(role_name)?.clone();
     let role_update = RoleUpdate {
         description,
         ..RoleUpdate::default()
     };
-    let changes = ctx.directory.update_role(name, role_update)?;
+    let changes = ctx.directory.update_role(role_name, role_update)?;
     role.description = description
         .filter(|text| !text.is_empty())
         .map(str::to_owned);
@@ -136,9 +139,9 @@ pub(super) fn tag_role(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag_role(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.list("TagKeys");
-    let name = ctx.required_parameter("RoleName")?;
-    let changes = ctx.directory.update_role_tags(name, |existing_tags| {
+    let tag_keys = ctx.call.parameters.get_list("TagKeys");
+    let role_name = ctx.required_parameter("RoleName")?;
+    let changes = ctx.directory.update_role_tags(role_name, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
@@ -174,10 +177,10 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 /// Lists instance profiles. The list is always empty, because the cluster has no compute instances
 /// that could assume a role.
 pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    if ctx.get("RoleName").is_some() {
+    if ctx.optional_parameter("RoleName").is_some() {
         requested_role(ctx)?;
     }
     Ok(Xml::default()
         .member_list("InstanceProfiles", [])
-        .text("IsTruncated", "false"))
+        .text_element("IsTruncated", "false"))
 }

@@ -4,8 +4,8 @@
 use super::view::{CallContext, parse_policy_source_arn};
 use crate::response::{ApiError, Xml};
 use tenfour_access::{
-    ApplicablePolicies, Context, Identity, MatchedStatement, Request, builtin, decide,
-    matching_statements,
+    ApplicablePolicies, ConditionContext, Identity, MatchedStatement, Request, authorize_request,
+    builtin, matching_statements,
 };
 
 /// Maximum number of (action, resource) pairs per call.
@@ -16,8 +16,8 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
         ctx.required_parameter("PolicySourceArn")?,
     ))?;
     let parameters = &ctx.call.parameters;
-    let actions = parameters.list("ActionNames");
-    let mut resources = parameters.list("ResourceArns");
+    let actions = parameters.get_list("ActionNames");
+    let mut resources = parameters.get_list("ResourceArns");
     if resources.is_empty() {
         resources.push("*");
     }
@@ -27,50 +27,53 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
         );
         return Err(ApiError::new("InvalidInput", 400, message));
     }
-    let mut context = Context::default();
-    for index in 1_usize.. {
-        let entry_prefix = format!("ContextEntries.member.{index}");
-        let Some(key) = ctx.get(&format!("{entry_prefix}.ContextKeyName")) else {
+    let mut condition_keys = ConditionContext::default();
+    for member_number in 1_usize.. {
+        let entry_prefix = format!("ContextEntries.member.{member_number}");
+        let Some(key) = ctx.optional_parameter(&format!("{entry_prefix}.ContextKeyName")) else {
             break;
         };
-        for value in parameters.list(&format!("{entry_prefix}.ContextKeyValues")) {
-            context.add(key, value);
+        for value in parameters.get_list(&format!("{entry_prefix}.ContextKeyValues")) {
+            condition_keys.add(key, value);
         }
     }
     let action_resource_pairs = actions
         .iter()
         .flat_map(|action| resources.iter().map(move |resource| (*action, *resource)));
-    let results = action_resource_pairs.map(|(action, resource)| {
+    let evaluation_results = action_resource_pairs.map(|(action, resource)| {
         let request = Request {
             principal: &identity.principal,
             action,
             resource,
-            context: &context,
+            context: &condition_keys,
         };
         Xml::default()
-            .text("EvalActionName", action)
-            .text("EvalResourceName", resource)
+            .text_element("EvalActionName", action)
+            .text_element("EvalResourceName", resource)
             .append(render_evaluation_result(&identity, &request))
             .member_list("MissingContextValues", [])
     });
     Ok(Xml::default()
-        .member_list("EvaluationResults", results)
-        .text("IsTruncated", "false"))
+        .member_list("EvaluationResults", evaluation_results)
+        .text_element("IsTruncated", "false"))
 }
 
 fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let Identity {
-        identity_policies: policies,
-        permissions_boundary: boundary,
+        identity_policies,
+        permissions_boundary,
         ..
     } = identity;
     let applicable_policies = ApplicablePolicies {
-        identity_policies: policies,
-        permissions_boundary: boundary.as_deref(),
+        identity_policies,
+        permissions_boundary: permissions_boundary.as_deref(),
         ..ApplicablePolicies::default()
     };
-    let is_allowed = decide(&applicable_policies, request).is_allowed;
-    let policies_and_boundary = policies.iter().chain(boundary).map(|policy| &**policy);
+    let is_allowed = authorize_request(&applicable_policies, request).is_allowed;
+    let policies_and_boundary = identity_policies
+        .iter()
+        .chain(permissions_boundary)
+        .map(|policy| &**policy);
     let (allow_statements, deny_statements): (Vec<_>, Vec<_>) =
         matching_statements(policies_and_boundary, request)
             .into_iter()
@@ -81,10 +84,12 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
         (false, true) => ("implicitDeny", allow_statements),
         (false, false) => ("explicitDeny", deny_statements),
     };
-    Xml::default().text("EvalDecision", decision).member_list(
-        "MatchedStatements",
-        statements.iter().map(render_source_policy),
-    )
+    Xml::default()
+        .text_element("EvalDecision", decision)
+        .member_list(
+            "MatchedStatements",
+            statements.iter().map(render_source_policy),
+        )
 }
 
 /// Renders the name and type of the policy that contains `statement`. Both are parsed from
@@ -100,6 +105,6 @@ fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
         None => (policy_label, "user-managed"),
     };
     Xml::default()
-        .text("SourcePolicyId", name)
-        .text("SourcePolicyType", policy_type)
+        .text_element("SourcePolicyId", name)
+        .text_element("SourcePolicyType", policy_type)
 }

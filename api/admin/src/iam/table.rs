@@ -1,8 +1,8 @@
 //! The dispatch table of IAM operations.
 
-use super::Handler::{self, Change, Read};
+use super::OperationHandler::{self, Change, Read};
 use super::view::ResourceKind::{
-    self, AccessKeyOwner, All, Group, Policy, PolicySource, Provider, Role, User,
+    self, AccessKeyOwner, All, Group, OidcProvider, Policy, PolicySource, Role, User,
 };
 use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
@@ -10,10 +10,10 @@ use super::{
 
 /// Each entry holds an operation's name, the kind of resource on which the caller needs permission,
 /// and the operation's handler.
-pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
+pub(super) const OPERATIONS: &[(&str, ResourceKind, OperationHandler)] = &[
     ("CreateUser", User, Change(users::create)),
-    ("GetUser", User, Read(users::get)),
-    ("ListUsers", All, Read(users::list)),
+    ("GetUser", User, Read(users::get_user)),
+    ("ListUsers", All, Read(users::list_users)),
     ("UpdateUser", User, Change(users::update)),
     ("DeleteUser", User, Change(users::delete)),
     ("TagUser", User, Change(users::tag_user)),
@@ -53,17 +53,17 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
         Read(users::list_service_credentials),
     ),
     ("CreateAccessKey", User, Change(keys::create_access_key)),
-    ("ListAccessKeys", User, Read(keys::list)),
-    ("UpdateAccessKey", User, Change(keys::update)),
-    ("DeleteAccessKey", User, Change(keys::delete)),
+    ("ListAccessKeys", User, Read(keys::list_access_keys)),
+    ("UpdateAccessKey", User, Change(keys::update_access_key)),
+    ("DeleteAccessKey", User, Change(keys::delete_access_key)),
     (
         "GetAccessKeyLastUsed",
         AccessKeyOwner,
         Read(keys::get_last_used),
     ),
     ("CreateGroup", Group, Change(groups::create)),
-    ("GetGroup", Group, Read(groups::get)),
-    ("ListGroups", All, Read(groups::list)),
+    ("GetGroup", Group, Read(groups::get_group)),
+    ("ListGroups", All, Read(groups::list_groups)),
     (
         "ListGroupsForUser",
         User,
@@ -71,12 +71,20 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     ),
     ("UpdateGroup", Group, Change(groups::update)),
     ("DeleteGroup", Group, Change(groups::delete)),
-    ("AddUserToGroup", Group, Change(groups::add_user)),
-    ("RemoveUserFromGroup", Group, Change(groups::remove_user)),
+    ("AddUserToGroup", Group, Change(groups::add_user_to_group)),
+    (
+        "RemoveUserFromGroup",
+        Group,
+        Change(groups::remove_user_from_group),
+    ),
     ("PutUserPolicy", User, Change(permissions::put)),
-    ("GetUserPolicy", User, Read(permissions::get)),
+    ("GetUserPolicy", User, Read(permissions::get_inline_policy)),
     ("DeleteUserPolicy", User, Change(permissions::delete)),
-    ("ListUserPolicies", User, Read(permissions::list)),
+    (
+        "ListUserPolicies",
+        User,
+        Read(permissions::list_inline_policies),
+    ),
     ("AttachUserPolicy", User, Change(permissions::attach)),
     ("DetachUserPolicy", User, Change(permissions::detach)),
     (
@@ -85,9 +93,17 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
         Read(permissions::list_attached_policies),
     ),
     ("PutGroupPolicy", Group, Change(permissions::put)),
-    ("GetGroupPolicy", Group, Read(permissions::get)),
+    (
+        "GetGroupPolicy",
+        Group,
+        Read(permissions::get_inline_policy),
+    ),
     ("DeleteGroupPolicy", Group, Change(permissions::delete)),
-    ("ListGroupPolicies", Group, Read(permissions::list)),
+    (
+        "ListGroupPolicies",
+        Group,
+        Read(permissions::list_inline_policies),
+    ),
     ("AttachGroupPolicy", Group, Change(permissions::attach)),
     ("DetachGroupPolicy", Group, Change(permissions::detach)),
     (
@@ -96,9 +112,13 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
         Read(permissions::list_attached_policies),
     ),
     ("PutRolePolicy", Role, Change(permissions::put)),
-    ("GetRolePolicy", Role, Read(permissions::get)),
+    ("GetRolePolicy", Role, Read(permissions::get_inline_policy)),
     ("DeleteRolePolicy", Role, Change(permissions::delete)),
-    ("ListRolePolicies", Role, Read(permissions::list)),
+    (
+        "ListRolePolicies",
+        Role,
+        Read(permissions::list_inline_policies),
+    ),
     ("AttachRolePolicy", Role, Change(permissions::attach)),
     ("DetachRolePolicy", Role, Change(permissions::detach)),
     (
@@ -107,8 +127,8 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
         Read(permissions::list_attached_policies),
     ),
     ("CreateRole", Role, Change(roles::create)),
-    ("GetRole", Role, Read(roles::get)),
-    ("ListRoles", All, Read(roles::list)),
+    ("GetRole", Role, Read(roles::get_role)),
+    ("ListRoles", All, Read(roles::list_roles)),
     ("UpdateRole", Role, Change(roles::update)),
     (
         "UpdateRoleDescription",
@@ -145,8 +165,8 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
         Read(roles::list_instance_profiles),
     ),
     ("CreatePolicy", Policy, Change(policies::create)),
-    ("GetPolicy", Policy, Read(policies::get)),
-    ("ListPolicies", All, Read(policies::list)),
+    ("GetPolicy", Policy, Read(policies::get_policy)),
+    ("ListPolicies", All, Read(policies::list_policies)),
     ("DeletePolicy", Policy, Change(policies::delete)),
     (
         "CreatePolicyVersion",
@@ -171,7 +191,7 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     (
         "ListEntitiesForPolicy",
         Policy,
-        Read(policies::list_entities),
+        Read(policies::list_entities_for_policy),
     ),
     (
         "SimulatePrincipalPolicy",
@@ -180,39 +200,47 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     ),
     (
         "CreateOpenIDConnectProvider",
-        Provider,
+        OidcProvider,
         Change(providers::create),
     ),
-    ("GetOpenIDConnectProvider", Provider, Read(providers::get)),
-    ("ListOpenIDConnectProviders", All, Read(providers::list)),
+    (
+        "GetOpenIDConnectProvider",
+        OidcProvider,
+        Read(providers::get_provider),
+    ),
+    (
+        "ListOpenIDConnectProviders",
+        All,
+        Read(providers::list_providers),
+    ),
     (
         "DeleteOpenIDConnectProvider",
-        Provider,
+        OidcProvider,
         Change(providers::delete),
     ),
     (
         "UpdateOpenIDConnectProviderThumbprint",
-        Provider,
+        OidcProvider,
         Change(providers::update_thumbprints),
     ),
     (
         "AddClientIDToOpenIDConnectProvider",
-        Provider,
+        OidcProvider,
         Change(providers::add_client_id),
     ),
     (
         "RemoveClientIDFromOpenIDConnectProvider",
-        Provider,
+        OidcProvider,
         Change(providers::remove_client_id),
     ),
     (
         "TagOpenIDConnectProvider",
-        Provider,
+        OidcProvider,
         Change(providers::tag_provider),
     ),
     (
         "UntagOpenIDConnectProvider",
-        Provider,
+        OidcProvider,
         Change(providers::untag_provider),
     ),
     (
@@ -225,9 +253,21 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
         All,
         Read(accounts::get_account_summary),
     ),
-    ("ListAccountAliases", All, Read(accounts::list_aliases)),
-    ("CreateAccountAlias", All, Change(accounts::create_alias)),
-    ("DeleteAccountAlias", All, Change(accounts::delete_alias)),
+    (
+        "ListAccountAliases",
+        All,
+        Read(accounts::list_account_aliases),
+    ),
+    (
+        "CreateAccountAlias",
+        All,
+        Change(accounts::create_account_alias),
+    ),
+    (
+        "DeleteAccountAlias",
+        All,
+        Change(accounts::delete_account_alias),
+    ),
     (
         "GetAccountPasswordPolicy",
         All,

@@ -9,7 +9,7 @@ use tenfour_access::directory::{Document as _, User};
 use tenfour_ops::policy_check::find_unbound_deny;
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let boundary_arn = ctx.get("PermissionsBoundary");
+    let boundary_arn = ctx.optional_parameter("PermissionsBoundary");
     let (changes, user) = ctx.directory.create_user(
         ctx.entity_spec("UserName")?,
         boundary_arn,
@@ -21,14 +21,14 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_user(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     if ctx.targets_root() {
         let root_xml = Xml::default()
-            .text("Path", "/")
-            .text("UserName", "root")
-            .text("UserId", tenfour_access::ACCOUNT_ID)
-            .text("Arn", &ctx.caller_identity.principal.arn)
-            .text("CreateDate", render::format_date(0));
+            .text_element("Path", "/")
+            .text_element("UserName", "root")
+            .text_element("UserId", tenfour_access::ACCOUNT_ID)
+            .text_element("Arn", &ctx.caller_identity.principal.arn)
+            .text_element("CreateDate", render::format_date(0));
         return Ok(Xml::default().element("User", root_xml));
     }
     Ok(Xml::default().element("User", render::user_details(requested_user(ctx)?)))
@@ -40,8 +40,8 @@ pub(super) fn requested_user<'a>(ctx: &CallContext<'a>) -> Result<&'a User, ApiE
     Ok(ctx.directory.user(ctx.user_name()?)?)
 }
 
-pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let path_prefix = ctx.get("PathPrefix").unwrap_or("/");
+pub(super) fn list_users(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let path_prefix = ctx.optional_parameter("PathPrefix").unwrap_or("/");
     let users = ctx
         .directory
         .users()
@@ -55,11 +55,13 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required_parameter("UserName")?;
-    let changes = ctx
-        .directory
-        .update_user(name, ctx.get("NewUserName"), ctx.get("NewPath"))?;
-    let old_arn = ctx.directory.user(name)?.arn();
+    let user_name = ctx.required_parameter("UserName")?;
+    let changes = ctx.directory.update_user(
+        user_name,
+        ctx.optional_parameter("NewUserName"),
+        ctx.optional_parameter("NewPath"),
+    )?;
+    let old_arn = ctx.directory.user(user_name)?.arn();
     if ctx
         .arn_after_rename()
         .is_some_and(|new_arn| new_arn != old_arn)
@@ -76,9 +78,9 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
-    let name = ctx.required_parameter("UserName")?;
-    let changes = ctx.directory.delete_user(name)?;
-    if let Some(owner) = &ctx.directory.user(name)?.owner
+    let user_name = ctx.required_parameter("UserName")?;
+    let changes = ctx.directory.delete_user(user_name)?;
+    if let Some(owner) = &ctx.directory.user(user_name)?.owner
         && ctx
             .config
             .buckets
@@ -104,9 +106,9 @@ pub(super) fn tag_user(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag_user(ctx: &CallContext<'_>) -> ChangeResult {
-    let tag_keys = ctx.call.parameters.list("TagKeys");
-    let name = ctx.required_parameter("UserName")?;
-    let changes = ctx.directory.update_user_tags(name, |existing_tags| {
+    let tag_keys = ctx.call.parameters.get_list("TagKeys");
+    let user_name = ctx.required_parameter("UserName")?;
+    let changes = ctx.directory.update_user_tags(user_name, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
@@ -152,7 +154,7 @@ fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml,
 fn empty_list(element_name: &str) -> Xml {
     Xml::default()
         .member_list(element_name, [])
-        .text("IsTruncated", "false")
+        .text_element("IsTruncated", "false")
 }
 
 pub(super) fn list_mfa_devices(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
@@ -176,14 +178,14 @@ pub(super) fn list_virtual_mfa_devices(_: &CallContext<'_>) -> Result<Xml, ApiEr
 }
 
 pub(super) fn get_login_profile(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Err(no_login_profile_error(ctx)?)
+    Err(missing_login_profile_error(ctx)?)
 }
 
 pub(super) fn delete_login_profile(ctx: &CallContext<'_>) -> ChangeResult {
-    Err(no_login_profile_error(ctx)?)
+    Err(missing_login_profile_error(ctx)?)
 }
 
-fn no_login_profile_error(ctx: &CallContext<'_>) -> Result<ApiError, ApiError> {
+fn missing_login_profile_error(ctx: &CallContext<'_>) -> Result<ApiError, ApiError> {
     let message = format!(
         "Login Profile for User {} cannot be found.",
         requested_user(ctx)?.entity.name

@@ -8,7 +8,7 @@ use crate::response::ApiError;
 use rand::RngExt as _;
 use std::collections::BTreeMap;
 use tenfour_access::directory::{CreationInfo, Document, EntitySpec, PolicyHolder, Role, User};
-use tenfour_access::{ACCOUNT_ID, Context, Directory, Identity, PrincipalKind};
+use tenfour_access::{ACCOUNT_ID, ConditionContext, Directory, Identity, PrincipalKind};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::now_ms;
 
@@ -25,7 +25,7 @@ pub struct GeneratedValues {
     /// Creation time and unique id for a new entity.
     pub creation: CreationInfo,
     /// The id for a new access key.
-    pub access_key: String,
+    pub access_key_id: String,
     pub secret_key: String,
 }
 
@@ -37,7 +37,7 @@ impl GeneratedValues {
         };
         Self {
             creation,
-            access_key: format!("AKIA{}", random_string(ID_ALPHABET, 16)),
+            access_key_id: format!("AKIA{}", random_string(ID_ALPHABET, 16)),
             secret_key: random_string(SECRET_ALPHABET, 40),
         }
     }
@@ -65,7 +65,7 @@ pub enum ResourceKind {
     /// The policy in `PolicyArn`, or the policy being created.
     Policy,
     /// The OpenID Connect provider in `OpenIDConnectProviderArn`, or the provider being created.
-    Provider,
+    OidcProvider,
     /// The user who owns `AccessKeyId`.
     AccessKeyOwner,
     /// The user or role in `PolicySourceArn`, whose policies `SimulatePrincipalPolicy` evaluates.
@@ -95,18 +95,18 @@ pub struct CallContext<'a> {
 }
 
 impl<'a> CallContext<'a> {
-    pub fn get(&self, name: &str) -> Option<&'a str> {
+    pub fn optional_parameter(&self, name: &str) -> Option<&'a str> {
         self.call.parameters.get(name)
     }
 
     pub fn required_parameter(&self, name: &str) -> Result<&'a str, ApiError> {
-        self.call.parameters.required(name)
+        self.call.parameters.get_required(name)
     }
 
     /// Returns the `UserName` parameter, defaulting to the caller's name.
     pub fn user_name(&self) -> Result<&'a str, ApiError> {
-        self.get("UserName")
-            .or(self.caller_identity.principal.name.as_deref())
+        self.optional_parameter("UserName")
+            .or(self.caller_identity.principal.user_name.as_deref())
             .ok_or_else(|| {
                 let message = "Must specify userName when calling with non-User credentials";
                 ApiError::new("ValidationError", 400, message)
@@ -115,14 +115,15 @@ impl<'a> CallContext<'a> {
 
     /// Whether the call applies to root: the caller is root, and there is no `UserName` parameter.
     pub fn targets_root(&self) -> bool {
-        self.get("UserName").is_none() && self.caller_identity.principal.kind == PrincipalKind::Root
+        self.optional_parameter("UserName").is_none()
+            && self.caller_identity.principal.kind == PrincipalKind::Root
     }
 
     /// Returns the name, path and tags of the entity to create.
     pub fn entity_spec(&self, name_parameter: &'static str) -> Result<EntitySpec<'a>, ApiError> {
         Ok(EntitySpec {
             name: self.required_parameter(name_parameter)?,
-            path: self.get("Path"),
+            path: self.optional_parameter("Path"),
             tags: self.parse_tags()?,
         })
     }
@@ -133,7 +134,7 @@ impl<'a> CallContext<'a> {
         for [key, value] in self
             .call
             .parameters
-            .list_struct_members("Tags", ["Key", "Value"])
+            .get_struct_list("Tags", ["Key", "Value"])
         {
             let (Some(key), value) = (key, value.unwrap_or_default()) else {
                 return Err(ApiError::new(
@@ -160,7 +161,7 @@ impl<'a> CallContext<'a> {
     pub fn resource_arn(&self, resource_kind: ResourceKind) -> String {
         let directory = self.directory;
         let build_arn = |resource_type: &str, name: Option<&str>| {
-            let path = self.get("Path").unwrap_or("/");
+            let path = self.optional_parameter("Path").unwrap_or("/");
             format!(
                 "arn:aws:iam::{ACCOUNT_ID}:{resource_type}{path}{}",
                 name.unwrap_or("*")
@@ -178,23 +179,23 @@ impl<'a> CallContext<'a> {
                 .resource_arn_and_tags(resource_kind)
                 .map_or_else(|| "*".to_owned(), |(arn, _)| arn),
             ResourceKind::Group => {
-                let name = self.get("GroupName");
+                let name = self.optional_parameter("GroupName");
                 let existing_group = name.and_then(|name| directory.group(name).ok());
                 existing_group.map_or_else(|| build_arn("group", name), Document::arn)
             }
             ResourceKind::Role => {
-                let name = self.get("RoleName");
+                let name = self.optional_parameter("RoleName");
                 let existing_role = name.and_then(|name| directory.role(name).ok());
                 existing_role.map_or_else(|| build_arn("role", name), Document::arn)
             }
             ResourceKind::Policy => {
                 let arn = self.existing_resource_arn("PolicyArn");
-                arn.unwrap_or_else(|| build_arn("policy", self.get("PolicyName")))
+                arn.unwrap_or_else(|| build_arn("policy", self.optional_parameter("PolicyName")))
             }
-            ResourceKind::Provider => {
+            ResourceKind::OidcProvider => {
                 let arn = self.existing_resource_arn("OpenIDConnectProviderArn");
                 let name = self
-                    .get("Url")
+                    .optional_parameter("Url")
                     .and_then(|url| url.split_once("://"))
                     .map(|(_, name)| name);
                 arn.unwrap_or_else(|| build_arn("oidc-provider", name))
@@ -217,14 +218,14 @@ impl<'a> CallContext<'a> {
                 .ok()
                 .map(user_arn_and_tags),
             ResourceKind::Role => directory
-                .role(self.get("RoleName")?)
+                .role(self.optional_parameter("RoleName")?)
                 .ok()
                 .map(role_arn_and_tags),
             ResourceKind::AccessKeyOwner => directory
-                .user_for_key(self.get("AccessKeyId")?)
+                .user_for_key(self.optional_parameter("AccessKeyId")?)
                 .map(user_arn_and_tags),
             ResourceKind::PolicySource => {
-                match parse_policy_source_arn(self.get("PolicySourceArn")?) {
+                match parse_policy_source_arn(self.optional_parameter("PolicySourceArn")?) {
                     PolicyHolder::User(name) => directory.user(name).ok().map(user_arn_and_tags),
                     PolicyHolder::Role(name) => directory.role(name).ok().map(role_arn_and_tags),
                     PolicyHolder::Group(_) => None,
@@ -236,7 +237,7 @@ impl<'a> CallContext<'a> {
                     .ok()?;
                 Some((policy.arn(), &policy.entity.tags))
             }
-            ResourceKind::Provider => {
+            ResourceKind::OidcProvider => {
                 let provider = directory
                     .provider(&self.existing_resource_arn("OpenIDConnectProviderArn")?)
                     .ok()?;
@@ -252,7 +253,7 @@ impl<'a> CallContext<'a> {
             &*self.call.operation_name,
             "CreatePolicy" | "CreateOpenIDConnectProvider"
         );
-        self.get(parameter_name)
+        self.optional_parameter(parameter_name)
             .filter(|_| !is_create)
             .map(str::to_owned)
     }
@@ -262,18 +263,24 @@ impl<'a> CallContext<'a> {
     pub fn arn_after_rename(&self) -> Option<String> {
         let (resource_type, path, name, new_name_parameter) = match &*self.call.operation_name {
             "UpdateUser" => {
-                let user = self.directory.user(self.get("UserName")?).ok()?;
+                let user = self
+                    .directory
+                    .user(self.optional_parameter("UserName")?)
+                    .ok()?;
                 ("user", user.path(), user.name(), "NewUserName")
             }
             "UpdateGroup" => {
-                let group = self.directory.group(self.get("GroupName")?).ok()?;
+                let group = self
+                    .directory
+                    .group(self.optional_parameter("GroupName")?)
+                    .ok()?;
                 ("group", group.path(), group.name(), "NewGroupName")
             }
             _ => return None,
         };
         let (path, name) = (
-            self.get("NewPath").unwrap_or(path),
-            self.get(new_name_parameter).unwrap_or(name),
+            self.optional_parameter("NewPath").unwrap_or(path),
+            self.optional_parameter(new_name_parameter).unwrap_or(name),
         );
         Some(format!(
             "arn:aws:iam::{ACCOUNT_ID}:{resource_type}{path}{name}"
@@ -289,13 +296,13 @@ impl<'a> CallContext<'a> {
             "CreateUser"
             | "CreateRole"
             | "PutUserPermissionsBoundary"
-            | "PutRolePermissionsBoundary" => self.get("PermissionsBoundary"),
+            | "PutRolePermissionsBoundary" => self.optional_parameter("PermissionsBoundary"),
             "AttachUserPolicy"
             | "DetachUserPolicy"
             | "PutUserPolicy"
             | "DeleteUserPolicy"
             | "DeleteUserPermissionsBoundary" => directory
-                .user(self.get("UserName")?)
+                .user(self.optional_parameter("UserName")?)
                 .ok()?
                 .boundary
                 .as_deref(),
@@ -309,7 +316,7 @@ impl<'a> CallContext<'a> {
             | "UpdateRole"
             | "UpdateRoleDescription"
             | "DeleteRolePermissionsBoundary" => directory
-                .role(self.get("RoleName")?)
+                .role(self.optional_parameter("RoleName")?)
                 .ok()?
                 .boundary
                 .as_deref(),
@@ -320,41 +327,44 @@ impl<'a> CallContext<'a> {
     /// Builds the condition keys for policy evaluation. A parameter yields a condition key only if
     /// the operation uses that parameter. Otherwise, a caller could add a parameter just to satisfy
     /// a condition.
-    pub fn condition_context(&self, resource_kind: ResourceKind) -> Context {
-        let mut context =
+    pub fn build_condition_keys(&self, resource_kind: ResourceKind) -> ConditionContext {
+        let mut condition_keys =
             caller::condition_keys(self.call, self.directory, &self.caller_identity.principal);
         // IAM is a global service, so AWS always reports its region as us-east-1.
-        context.remove("aws:RequestedRegion");
-        context.add("aws:RequestedRegion", "us-east-1");
+        condition_keys.remove("aws:RequestedRegion");
+        condition_keys.add("aws:RequestedRegion", "us-east-1");
         if let Some((_, tags)) = self.resource_arn_and_tags(resource_kind) {
-            caller::add_resource_tags(&mut context, tags);
+            caller::add_resource_tags(&mut condition_keys, tags);
         }
         let operation_name = &*self.call.operation_name;
         if let Some(arn) = self.permissions_boundary_arn() {
-            context.add("iam:PermissionsBoundary", arn);
+            condition_keys.add("iam:PermissionsBoundary", arn);
         }
         let is_attach_or_detach =
             operation_name.starts_with("Attach") || operation_name.starts_with("Detach");
-        if let Some(arn) = self.get("PolicyArn").filter(|_| is_attach_or_detach) {
-            context.add("iam:PolicyARN", arn);
+        if let Some(arn) = self
+            .optional_parameter("PolicyArn")
+            .filter(|_| is_attach_or_detach)
+        {
+            condition_keys.add("iam:PolicyARN", arn);
         }
         if operation_name.starts_with("Create") || operation_name.starts_with("Tag") {
             let tags = self
                 .call
                 .parameters
-                .list_struct_members("Tags", ["Key", "Value"]);
+                .get_struct_list("Tags", ["Key", "Value"]);
             for [key, value] in tags.into_iter().take(REQUEST_TAGS_MAX) {
                 if let Some(key) = key {
-                    context.add(&format!("aws:RequestTag/{key}"), value.unwrap_or_default());
-                    context.add("aws:TagKeys", key);
+                    condition_keys.add(&format!("aws:RequestTag/{key}"), value.unwrap_or_default());
+                    condition_keys.add("aws:TagKeys", key);
                 }
             }
         }
         if operation_name.starts_with("Untag") {
-            for key in self.call.parameters.list("TagKeys") {
-                context.add("aws:TagKeys", key);
+            for key in self.call.parameters.get_list("TagKeys") {
+                condition_keys.add("aws:TagKeys", key);
             }
         }
-        context
+        condition_keys
     }
 }

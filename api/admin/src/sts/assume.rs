@@ -10,8 +10,8 @@ use super::params::{self, SOURCE_IDENTITY_KEY, SessionTags, inherited_condition_
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    ACCOUNT_ID, ApplicablePolicies, Context, Decision, Identity, NamedPolicy, Request, builtin,
-    decide,
+    ACCOUNT_ID, ApplicablePolicies, ConditionContext, Decision, Identity, NamedPolicy, Request,
+    authorize_request, builtin,
 };
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::{Verdict, iam_directory};
@@ -76,7 +76,7 @@ pub struct RoleSessionRequest<'a> {
 
 impl<'a> RoleSessionRequest<'a> {
     pub fn from_parameters(parameters: &'a Parameters) -> Result<Self, ApiError> {
-        let role_arn = parameters.required("RoleArn")?;
+        let role_arn = parameters.get_required("RoleArn")?;
         if !role_arn.starts_with("arn:") || !(20..=2048).contains(&role_arn.len()) {
             return Err(ApiError::new(
                 "ValidationError",
@@ -84,9 +84,11 @@ impl<'a> RoleSessionRequest<'a> {
                 format!("RoleArn {role_arn} is invalid"),
             ));
         }
-        let session_name = params::parse_name(parameters, "RoleSessionName", 2..=64)?;
+        let session_name = params::parse_name_parameter(parameters, "RoleSessionName", 2..=64)?;
         let source_identity = match parameters.get("SourceIdentity") {
-            Some(_) => Some(params::parse_name(parameters, "SourceIdentity", 2..=64)?.to_owned()),
+            Some(_) => {
+                Some(params::parse_name_parameter(parameters, "SourceIdentity", 2..=64)?.to_owned())
+            }
             None => None,
         };
         let tags = SessionTags::from_parameters(parameters)?;
@@ -106,7 +108,7 @@ pub struct AssumeRoleAttempt<'a> {
     pub call: &'a Call,
     /// The caller's principal and policies.
     pub identity: &'a Identity,
-    pub condition_keys: Context,
+    pub condition_keys: ConditionContext,
     /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
     /// Whether the caller is already in a role session (role chaining).
@@ -140,16 +142,16 @@ impl AssumeRoleAttempt<'_> {
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY_KEY)
             .map(|(_, source_identity)| source_identity.clone());
-        if let (Some(inherited_identity), Some(requested_identity)) =
+        if let (Some(inherited), Some(requested)) =
             (&inherited_source_identity, &session_request.source_identity)
-            && inherited_identity != requested_identity
+            && inherited != requested
         {
             let message = "The source identity of a session cannot be changed by role chaining.";
             return Err(ApiError::new("AccessDenied", 403, message));
         }
-        if let Some(requested_identity) = &session_request.source_identity {
+        if let Some(requested_source_identity) = &session_request.source_identity {
             self.condition_keys
-                .add("sts:SourceIdentity", requested_identity.clone());
+                .add("sts:SourceIdentity", requested_source_identity.clone());
         }
         let directory = iam_directory(config);
         // Return the same error for a missing role as for a denied one, so that
@@ -177,12 +179,12 @@ impl AssumeRoleAttempt<'_> {
             ));
         };
         caller::add_resource_tags(&mut self.condition_keys, &role.entity.tags);
-        self.authorize_and_record(self.action, session_request.role_arn, &trust_policy)?;
-        if !session_request.tags.pairs.is_empty() {
-            self.authorize_and_record("sts:TagSession", session_request.role_arn, &trust_policy)?;
+        self.authorize_and_audit(self.action, session_request.role_arn, &trust_policy)?;
+        if !session_request.tags.key_value_pairs.is_empty() {
+            self.authorize_and_audit("sts:TagSession", session_request.role_arn, &trust_policy)?;
         }
         if session_request.source_identity.is_some() {
-            self.authorize_and_record(
+            self.authorize_and_audit(
                 "sts:SetSourceIdentity",
                 session_request.role_arn,
                 &trust_policy,
@@ -192,11 +194,13 @@ impl AssumeRoleAttempt<'_> {
         let mut session_condition_keys = session_request
             .tags
             .new_session_condition_keys(&session_request.inherited_condition_keys)?;
-        if let (None, Some(requested_identity)) =
+        if let (None, Some(requested_source_identity)) =
             (&inherited_source_identity, &session_request.source_identity)
         {
-            session_condition_keys
-                .push((SOURCE_IDENTITY_KEY.to_owned(), requested_identity.clone()));
+            session_condition_keys.push((
+                SOURCE_IDENTITY_KEY.to_owned(),
+                requested_source_identity.clone(),
+            ));
         }
         let (role_name, role_id, session_name) = (
             role.entity.name.clone(),
@@ -213,7 +217,7 @@ impl AssumeRoleAttempt<'_> {
                 name: session_name,
             },
             lifetime_seconds: self
-                .validated_duration_seconds(session_request.parameters, role_max_duration_s)?,
+                .parse_session_duration_s(session_request.parameters, role_max_duration_s)?,
             session_policies: requested_session_policies(config, session_request.parameters)?,
             session_condition_keys,
         };
@@ -228,7 +232,7 @@ impl AssumeRoleAttempt<'_> {
         })
     }
 
-    fn validated_duration_seconds(
+    fn parse_session_duration_s(
         &self,
         parameters: &Parameters,
         role_max_duration_s: u64,
@@ -256,7 +260,7 @@ impl AssumeRoleAttempt<'_> {
 
     /// Evaluates the role's trust policy together with the caller's policies, and records the
     /// decision for the audit log.
-    fn authorize_and_record(
+    fn authorize_and_audit(
         &self,
         action: &str,
         role_arn: &str,
@@ -265,15 +269,18 @@ impl AssumeRoleAttempt<'_> {
         let Identity {
             principal,
             identity_policies,
-            permissions_boundary: boundary,
+            permissions_boundary,
             session_policies,
             ..
         } = self.identity;
-        let (identity, boundary) = (identity_policies.as_slice(), boundary.as_deref());
+        let (caller_policies, boundary) = (
+            identity_policies.as_slice(),
+            permissions_boundary.as_deref(),
+        );
         let applicable_policies = ApplicablePolicies {
-            identity_policies: identity,
+            identity_policies: caller_policies,
             permissions_boundary: boundary,
-            session: session_policies,
+            session_policies,
             resource_policy: Some(trust_policy),
             ..ApplicablePolicies::default()
         };
@@ -283,7 +290,7 @@ impl AssumeRoleAttempt<'_> {
             resource: role_arn,
             context: &self.condition_keys,
         };
-        let decision = decide(&applicable_policies, &request);
+        let decision = authorize_request(&applicable_policies, &request);
         if !decision.is_allowed {
             return Err(self.record_denial_and_build_error(action, role_arn, decision));
         }
@@ -310,13 +317,13 @@ impl AssumeRoleAttempt<'_> {
         ApiError::new("AccessDenied", 403, message)
     }
 
-    fn record_decision(&self, action: &str, resource: &str, decision: Decision) {
+    fn record_decision(&self, action: &str, role_arn: &str, decision: Decision) {
         let principal_arn = self.identity.principal.arn.clone();
-        let (action, resource) = (action.to_owned(), resource.to_owned());
+        let (action, resource_arn) = (action.to_owned(), role_arn.to_owned());
         self.call.request_context.record_verdict(Verdict {
             principal_arn,
             action,
-            resource,
+            resource_arn,
             decision,
         });
     }
@@ -332,26 +339,26 @@ pub fn requested_session_policies(
     let managed_policy_text = |arn: &str| {
         let stored_text = directory
             .managed_policy(arn)
-            .map(|policy| policy.text().to_owned())
+            .map(|policy| policy.default_version_text().to_owned())
             .ok();
         stored_text.or_else(|| {
             arn.starts_with("arn:")
                 .then(|| builtin::find(arn))
                 .flatten()
-                .map(|builtin_policy| builtin_policy.text.to_owned())
+                .map(|builtin_policy| builtin_policy.policy_json.to_owned())
         })
     };
-    let mut policies: Vec<String> = params::parse_session_policy(parameters)?
+    let mut policy_texts: Vec<String> = params::parse_session_policy(parameters)?
         .into_iter()
         .collect();
     for arn in params::parse_policy_arns(parameters)? {
         let error_message = || format!("Policy {arn} does not exist or is not attachable.");
-        policies.push(
+        policy_texts.push(
             managed_policy_text(arn)
                 .ok_or_else(|| ApiError::new("MalformedPolicyDocument", 400, error_message()))?,
         );
     }
-    Ok(policies)
+    Ok(policy_texts)
 }
 
 impl AssumedRole {
@@ -359,17 +366,19 @@ impl AssumedRole {
     pub fn to_xml(&self) -> Xml {
         let Self {
             issued_credentials,
-            assumed_role_arn: arn,
-            assumed_role_id: id,
+            assumed_role_arn,
+            assumed_role_id,
             source_identity,
         } = self;
         Xml::default()
             .element("Credentials", issued_credentials.credentials_xml.clone())
             .element(
                 "AssumedRoleUser",
-                Xml::default().text("AssumedRoleId", id).text("Arn", arn),
+                Xml::default()
+                    .text_element("AssumedRoleId", assumed_role_id)
+                    .text_element("Arn", assumed_role_arn),
             )
-            .text(
+            .text_element(
                 "PackedPolicySize",
                 issued_credentials.packed_size_percent.to_string(),
             )

@@ -17,7 +17,7 @@ use tenfour_ops::{Backend, OpError, now_ms};
 /// Maximum number of attempts to create the cluster-wide secret. An attempt fails if it conflicts
 /// with a concurrent IAM change.
 const SECRET_CREATION_ATTEMPTS_MAX: usize = 8;
-const ACCESS_KEY_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+const ACCESS_KEY_ID_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const ACCESS_KEY_RANDOM_CHARS: usize = 16;
 
 /// Parameters of the temporary credentials to issue.
@@ -50,14 +50,14 @@ pub async fn ensure_session_keyring(
         if let Some(keyring) = sessions::session_keyring(&config) {
             return Ok((config, keyring));
         }
-        let document = (
+        let secret_document = (
             SESSION_SECRET_DOCUMENT.to_owned(),
             Some(new_session_secret_document(rand::random())),
         );
-        let revision = config.identities.revision;
+        let expected_revision = config.identities.revision;
         let change = IdentityChange {
-            expected_revision: revision,
-            documents: vec![document],
+            expected_revision,
+            documents: vec![secret_document],
             ..IdentityChange::default()
         };
         match backend
@@ -87,33 +87,36 @@ pub fn issue_credentials(
     let mut condition_keys = request.session_condition_keys;
     condition_keys.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
     condition_keys.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
-    let access_key = format_access_key(rand::random());
+    let access_key = format_access_key_id(rand::random());
     let CredentialsRequest {
         subject,
-        session_policies: policies,
+        session_policies,
         ..
     } = request;
     let session = Session {
         access_key,
         subject,
-        policies,
+        policies: session_policies,
         context: condition_keys,
         issued_s: issued_at_s,
         expires_s: expires_at_s,
     };
-    let token = keyring.issue_token(&session, config, rand::random()).ok_or_else(|| {
+    let session_token = keyring.issue_token(&session, config, rand::random()).ok_or_else(|| {
         let message = "Packed size of session tags and session policies exceeds the limit: the session token \
              would be too long.";
         ApiError::new("PackedPolicyTooLarge", 400, message)
     })?;
     let credentials_xml = Xml::default()
-        .text("AccessKeyId", &session.access_key)
-        .text("SecretAccessKey", keyring.secret_key(&session.access_key))
-        .text("SessionToken", &token)
-        .text("Expiration", format_date(expires_at_s));
+        .text_element("AccessKeyId", &session.access_key)
+        .text_element(
+            "SecretAccessKey",
+            keyring.derive_secret_key(&session.access_key),
+        )
+        .text_element("SessionToken", &session_token)
+        .text_element("Expiration", format_date(expires_at_s));
     Ok(IssuedCredentials {
         credentials_xml,
-        packed_size_percent: (token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
+        packed_size_percent: (session_token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
     })
 }
 
@@ -122,10 +125,10 @@ fn format_date(unix_time_s: u64) -> String {
     iso_date(unix_time_s * 1000).replace(".000Z", "Z")
 }
 
-fn format_access_key(random_bytes: [u8; ACCESS_KEY_RANDOM_CHARS]) -> String {
+fn format_access_key_id(random_bytes: [u8; ACCESS_KEY_RANDOM_CHARS]) -> String {
     let random_chars = random_bytes
         .iter()
-        .map(|byte| char::from(ACCESS_KEY_ALPHABET[usize::from(byte % 32)]));
+        .map(|byte| char::from(ACCESS_KEY_ID_ALPHABET[usize::from(byte % 32)]));
     SESSION_ACCESS_KEY_PREFIX
         .chars()
         .chain(random_chars)
@@ -138,8 +141,8 @@ mod tests {
 
     #[test]
     fn keys_and_dates_match_aws_format() {
-        assert_eq!(format_access_key([0; 16]), "ASIAAAAAAAAAAAAAAAAA");
-        assert_eq!(format_access_key([255; 16]), "ASIA7777777777777777");
+        assert_eq!(format_access_key_id([0; 16]), "ASIAAAAAAAAAAAAAAAAA");
+        assert_eq!(format_access_key_id([255; 16]), "ASIA7777777777777777");
         assert_eq!(format_date(1_000_000_000), "2001-09-09T01:46:40Z");
     }
 }

@@ -15,7 +15,7 @@ use crate::response::{ApiError, Xml};
 pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     match call.operation_name.as_str() {
         "AssumeRole" => assume::assume_role(api, call).await,
-        "AssumeRoleWithWebIdentity" => web_identity::assume_role(api, call).await,
+        "AssumeRoleWithWebIdentity" => web_identity::assume_with_web_identity(api, call).await,
         "GetCallerIdentity" => user::get_caller_identity(call),
         "GetSessionToken" => user::get_session_token(api, call).await,
         "GetFederationToken" => user::get_federation_token(api, call).await,

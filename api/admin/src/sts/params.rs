@@ -5,7 +5,7 @@ use super::super::call::Parameters;
 use super::super::caller::TRANSITIVE_TAG_KEYS;
 use super::super::response::ApiError;
 use std::ops::RangeInclusive;
-use tenfour_access::{Context, Policy};
+use tenfour_access::{ConditionContext, Policy};
 
 /// Maximum length of an inline session policy. In addition, all session policies together must fit
 /// in the session token.
@@ -30,12 +30,12 @@ pub fn validation_error(parameter_name: &str, value: &str, constraint: &str) -> 
 
 /// Returns the value of the required parameter `parameter_name`. The value must consist of ASCII
 /// letters, digits and `+=,.@-_`.
-pub fn parse_name<'a>(
+pub fn parse_name_parameter<'a>(
     parameters: &'a Parameters,
     parameter_name: &str,
     allowed_lengths: RangeInclusive<usize>,
 ) -> Result<&'a str, ApiError> {
-    let value = parameters.required(parameter_name)?;
+    let value = parameters.get_required(parameter_name)?;
     let is_allowed_char =
         |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
     if !allowed_lengths.contains(&value.len()) {
@@ -96,7 +96,7 @@ pub fn parse_session_policy(parameters: &Parameters) -> Result<Option<String>, A
 
 /// Returns the ARNs of the managed session policies.
 pub fn parse_policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
-    let arns = parameters.list_struct_members("PolicyArns", ["arn"]);
+    let arns = parameters.get_struct_list("PolicyArns", ["arn"]);
     if arns.len() > POLICY_ARNS_MAX {
         let constraint = format!("Member must have length less than or equal to {POLICY_ARNS_MAX}");
         return Err(validation_error("policyArns", "…", &constraint));
@@ -106,15 +106,15 @@ pub fn parse_policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError>
 
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct SessionTags {
-    pub pairs: Vec<(String, String)>,
+    pub key_value_pairs: Vec<(String, String)>,
     /// Keys of the tags that are passed on when this session assumes a role.
     pub transitive_tag_keys: Vec<String>,
 }
 
 impl SessionTags {
     pub fn from_parameters(parameters: &Parameters) -> Result<Self, ApiError> {
-        let tag_params = parameters.list_struct_members("Tags", ["Key", "Value"]);
-        let pairs: Vec<(String, String)> = tag_params
+        let tag_params = parameters.get_struct_list("Tags", ["Key", "Value"]);
+        let key_value_pairs: Vec<(String, String)> = tag_params
             .into_iter()
             .map(|[key, value]| {
                 (
@@ -124,29 +124,29 @@ impl SessionTags {
             })
             .collect();
         let transitive_tag_keys = parameters
-            .list("TransitiveTagKeys")
+            .get_list("TransitiveTagKeys")
             .into_iter()
             .map(str::to_owned)
             .collect();
         Self {
-            pairs,
+            key_value_pairs,
             transitive_tag_keys,
         }
-        .validated()
+        .check_limits()
     }
 
     /// Returns the tags unchanged if they are within AWS's limits.
-    pub fn validated(self) -> Result<Self, ApiError> {
+    pub fn check_limits(self) -> Result<Self, ApiError> {
         let validation_failure =
             |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
-        if self.pairs.len() > TAGS_MAX || self.transitive_tag_keys.len() > TAGS_MAX {
+        if self.key_value_pairs.len() > TAGS_MAX || self.transitive_tag_keys.len() > TAGS_MAX {
             return validation_failure("A session can have at most 50 tags.");
         }
         let is_valid_key = |key: &str| {
             (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:")
         };
         if self
-            .pairs
+            .key_value_pairs
             .iter()
             .any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256)
         {
@@ -156,7 +156,7 @@ impl SessionTags {
             );
         }
         let mut lowercase_keys: Vec<String> = self
-            .pairs
+            .key_value_pairs
             .iter()
             .map(|(key, _)| key.to_lowercase())
             .collect();
@@ -182,8 +182,8 @@ impl SessionTags {
 
     /// Adds the condition keys that describe the requested tags, for authorizing the STS call
     /// itself.
-    pub fn add_to_context(&self, context: &mut Context) {
-        for (key, value) in &self.pairs {
+    pub fn add_to_context(&self, context: &mut ConditionContext) {
+        for (key, value) in &self.key_value_pairs {
             context.add(&format!("aws:RequestTag/{key}"), value.clone());
             context.add("aws:TagKeys", key.clone());
         }
@@ -204,7 +204,7 @@ impl SessionTags {
                 .strip_prefix(PRINCIPAL_TAG_PREFIX)
                 .is_some_and(|tag_key| tag_key.eq_ignore_ascii_case(requested_tag_key))
         };
-        if self.pairs.iter().any(|(key, _)| {
+        if self.key_value_pairs.iter().any(|(key, _)| {
             inherited_keys
                 .iter()
                 .any(|(condition_key, _)| is_condition_key_for_tag(condition_key, key))
@@ -214,7 +214,7 @@ impl SessionTags {
             return Err(ApiError::new("InvalidParameterValue", 400, message));
         }
         let requested_tag_entries = self
-            .pairs
+            .key_value_pairs
             .iter()
             .map(|(key, value)| (format!("{PRINCIPAL_TAG_PREFIX}{key}"), value.clone()));
         let transitive_tag_entries = self
@@ -293,7 +293,7 @@ mod tests {
             );
         }
         let is_valid_name =
-            |text| parse_name(&parameters_from(&[("Name", text)]), "Name", 2..=8).is_ok();
+            |text| parse_name_parameter(&parameters_from(&[("Name", text)]), "Name", 2..=8).is_ok();
         assert!(
             is_valid_name("a.b@c-_")
                 && !is_valid_name("a")
@@ -313,15 +313,15 @@ mod tests {
             ("Tags.member.2.Value", ""),
             ("TransitiveTagKeys.member.1", "team"),
         ]));
-        let mut session_keys = tags.unwrap().new_session_condition_keys(&[]).unwrap();
-        session_keys.push((SOURCE_IDENTITY_KEY.to_owned(), "me".to_owned()));
-        let inherited_keys = inherited_condition_keys(&session_keys);
-        let names: Vec<&str> = inherited_keys
+        let mut session_condition_keys = tags.unwrap().new_session_condition_keys(&[]).unwrap();
+        session_condition_keys.push((SOURCE_IDENTITY_KEY.to_owned(), "me".to_owned()));
+        let inherited_keys = inherited_condition_keys(&session_condition_keys);
+        let inherited_key_names: Vec<&str> = inherited_keys
             .iter()
             .map(|(name, _)| name.as_str())
             .collect();
         assert_eq!(
-            names,
+            inherited_key_names,
             [
                 "aws:PrincipalTag/Team",
                 TRANSITIVE_TAG_KEYS,
@@ -329,7 +329,7 @@ mod tests {
             ]
         );
         let conflicting_tags = SessionTags {
-            pairs: vec![("TEAM".into(), "b".into())],
+            key_value_pairs: vec![("TEAM".into(), "b".into())],
             transitive_tag_keys: Vec::new(),
         };
         assert_eq!(
@@ -341,10 +341,10 @@ mod tests {
         );
         for invalid_tag in [("aws:a", "b"), ("", "b")] {
             let tags = SessionTags {
-                pairs: vec![(invalid_tag.0.into(), invalid_tag.1.into())],
+                key_value_pairs: vec![(invalid_tag.0.into(), invalid_tag.1.into())],
                 transitive_tag_keys: Vec::new(),
             };
-            assert!(tags.validated().is_err());
+            assert!(tags.check_limits().is_err());
         }
     }
 }

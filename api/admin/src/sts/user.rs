@@ -24,22 +24,22 @@ pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.require_signer()?;
     let principal = &identity.principal;
     Ok(Xml::default()
-        .text("Arn", &principal.arn)
-        .text("UserId", &principal.id)
-        .text("Account", ACCOUNT_ID))
+        .text_element("Arn", &principal.arn)
+        .text_element("UserId", &principal.id)
+        .text_element("Account", ACCOUNT_ID))
 }
 
 /// Handles `GetAccessKeyInfo`. All keys belong to the cluster's single account.
 pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
     call.require_signer()?;
-    call.parameters.required("AccessKeyId")?;
-    Ok(Xml::default().text("Account", ACCOUNT_ID))
+    call.parameters.get_required("AccessKeyId")?;
+    Ok(Xml::default().text_element("Account", ACCOUNT_ID))
 }
 
 /// Checks that the call is signed with a long-term access key, not with temporary credentials.
 /// Returns the requested session duration in seconds, capped at `ROOT_SESSION_SECONDS_MAX` for
 /// root.
-fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
+fn check_signer_and_duration(call: &Call) -> Result<u64, ApiError> {
     let (_, identity) = call.require_signer()?;
     if call.session.is_some() {
         let message = format!(
@@ -65,7 +65,7 @@ fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
 /// Handles `GetSessionToken`, which issues temporary credentials for the calling user.
 pub async fn get_session_token(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.require_signer()?;
-    let lifetime_seconds = parse_session_duration_seconds(call)?;
+    let lifetime_seconds = check_signer_and_duration(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
         let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, message));
@@ -93,8 +93,8 @@ pub async fn get_session_token(api: &ApiHandler, call: &Call) -> Result<Xml, Api
 pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.require_signer()?;
-    let lifetime_seconds = parse_session_duration_seconds(call)?;
-    let federated_user_name = params::parse_name(&call.parameters, "Name", 2..=32)?;
+    let lifetime_seconds = check_signer_and_duration(call)?;
+    let federated_user_name = params::parse_name_parameter(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
     let (config, keyring) = issue::ensure_session_keyring(api.backend()).await?;
     let (federated_user_arn, federated_user_id) = (
@@ -124,7 +124,7 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
         // name as unauthorized, so that those grants do not apply to the session.
         if session_policies.is_empty()
             || requester
-                .authorize(&config, ACTION, &federated_user_arn)
+                .authorize_account_action(&config, ACTION, &federated_user_arn)
                 .is_err()
         {
             return Err(denial_error);
@@ -132,7 +132,7 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
         session_condition_keys.push((UNAUTHORIZED_NAME_KEY.to_owned(), "true".to_owned()));
     }
     // Session tags override the user's own tags, so setting them always requires permission.
-    if !tags.pairs.is_empty() {
+    if !tags.key_value_pairs.is_empty() {
         caller::authorize_and_record(
             call,
             &identity,
@@ -162,10 +162,10 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
         .element(
             "FederatedUser",
             Xml::default()
-                .text("FederatedUserId", federated_user_id)
-                .text("Arn", federated_user_arn),
+                .text_element("FederatedUserId", federated_user_id)
+                .text_element("Arn", federated_user_arn),
         )
-        .text(
+        .text_element(
             "PackedPolicySize",
             issued_credentials.packed_size_percent.to_string(),
         ))

@@ -26,9 +26,9 @@ const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
-pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
-    let mut request = RoleSessionRequest::from_parameters(&call.parameters)?;
-    let token = call.parameters.required("WebIdentityToken")?;
+pub async fn assume_with_web_identity(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
+    let mut session_request = RoleSessionRequest::from_parameters(&call.parameters)?;
+    let token = call.parameters.get_required("WebIdentityToken")?;
     let issuer_url = oidc::claimed_issuer(token)
         .ok_or_else(|| invalid_token_error(oidc::INVALID_JWT_MESSAGE))?;
     // Look for the provider in the cached configuration first, so that an unauthenticated call does
@@ -55,49 +55,50 @@ pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError>
         return Err(make_unknown_provider_error());
     }
 
-    (request.tags, request.source_identity) = parse_tags_and_source_identity(&claims)?;
+    (session_request.tags, session_request.source_identity) =
+        parse_tags_and_source_identity(&claims)?;
     let (provider_name, provider_arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
     let subject = claim_strings(claims.get("sub")).concat();
-    let condition_keys = claims_to_condition_keys(provider_name, &claims);
-    let mut condition_context = call.condition_keys.clone();
-    for (key, value) in &condition_keys {
-        condition_context.add(key, value.clone());
+    let claim_condition_keys = claims_to_condition_keys(provider_name, &claims);
+    let mut all_condition_keys = call.condition_keys.clone();
+    for (key, value) in &claim_condition_keys {
+        all_condition_keys.add(key, value.clone());
     }
     let identity = Identity {
         principal: Principal::web_identity(&provider_arn, &subject),
         identity_policies: Vec::new(),
         permissions_boundary: None,
         session_policies: Vec::new(),
-        owner: None,
+        canonical_id: None,
     };
     // Copy the claims listed in `SESSION_CLAIMS` into the session, so that the role's policies can
     // use them in conditions and policy variables.
     let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{provider_name}:{claim}"));
-    request.inherited_condition_keys = condition_keys
+    session_request.inherited_condition_keys = claim_condition_keys
         .into_iter()
         .filter(|(key, _)| session_claim_keys.contains(key))
         .collect();
-    request
+    session_request
         .inherited_condition_keys
         .push(("aws:FederatedProvider".to_owned(), provider_arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
-    let role_caller = AssumeRoleAttempt {
+    let attempt = AssumeRoleAttempt {
         call,
         identity: &identity,
-        condition_keys: condition_context,
+        condition_keys: all_condition_keys,
         action,
         is_chained: false,
     };
-    let assumed_role = role_caller.authorize_and_issue(&config, &keyring, &request)?;
+    let assumed_role = attempt.authorize_and_issue(&config, &keyring, &session_request)?;
     let audience = audiences(&claims)
         .into_iter()
         .find(|audience| trusted_provider.client_ids.contains(*audience));
     let response = assumed_role
         .to_xml()
-        .text("SubjectFromWebIdentityToken", subject);
+        .text_element("SubjectFromWebIdentityToken", subject);
     Ok(response
         .optional_text_element("Audience", audience)
-        .text("Provider", provider_arn))
+        .text_element("Provider", provider_arn))
 }
 
 fn find_provider(config: &Config, issuer_url: &str) -> Option<OidcProvider> {
@@ -159,18 +160,18 @@ fn parse_tags_and_source_identity(
     let principal_tags = tags_claim
         .and_then(|tags| tags.get("principal_tags"))
         .and_then(Value::as_object);
-    let pairs = principal_tags
+    let key_value_pairs = principal_tags
         .into_iter()
         .flatten()
         .map(|(key, value)| (key.clone(), claim_strings(Some(value)).concat()))
         .collect();
-    let transitive_keys =
+    let transitive_tag_keys =
         claim_strings(tags_claim.and_then(|tags| tags.get("transitive_tag_keys")));
     let tags = SessionTags {
-        pairs,
-        transitive_tag_keys: transitive_keys.into_iter().map(str::to_owned).collect(),
+        key_value_pairs,
+        transitive_tag_keys: transitive_tag_keys.into_iter().map(str::to_owned).collect(),
     }
-    .validated()?;
+    .check_limits()?;
     let source_identity = claims
         .get(SOURCE_IDENTITY_CLAIM)
         .and_then(Value::as_str)

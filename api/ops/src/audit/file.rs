@@ -34,7 +34,7 @@ struct OpenFile {
     /// Device and inode numbers, used to detect that the file has been moved.
     file_id: (u64, u64),
     /// Size at which the file is next rotated.
-    rotation_threshold: u64,
+    rotation_threshold_bytes: u64,
 }
 
 impl LogFile {
@@ -53,7 +53,9 @@ impl LogFile {
             Some(open_file) => open_file,
             None => OpenFile::open(&self.config)?,
         };
-        if open_file.len > 0 && open_file.len + lines.len() as u64 > open_file.rotation_threshold {
+        if open_file.len > 0
+            && open_file.len + lines.len() as u64 > open_file.rotation_threshold_bytes
+        {
             open_file = self.config.rotate_and_reopen(open_file)?;
         }
         let write_result = open_file.file.write_all(lines);
@@ -85,7 +87,7 @@ impl LogFileConfig {
                     "failed to rotate the audit log; continuing to append to it"
                 );
                 Ok(OpenFile {
-                    rotation_threshold: full_file.len.saturating_add(self.rotate_bytes),
+                    rotation_threshold_bytes: full_file.len.saturating_add(self.rotate_bytes),
                     ..full_file
                 })
             }
@@ -108,7 +110,7 @@ impl OpenFile {
         // Rotate only regular files. A pipe has no size, and a symlink such as `/dev/stdout` points
         // to a file that the gateway does not own.
         let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
-        let rotation_threshold = if is_regular_file && *rotate_bytes > 0 {
+        let rotation_threshold_bytes = if is_regular_file && *rotate_bytes > 0 {
             *rotate_bytes
         } else {
             u64::MAX
@@ -117,7 +119,7 @@ impl OpenFile {
             file,
             len: metadata.len(),
             file_id: file_id(&metadata),
-            rotation_threshold,
+            rotation_threshold_bytes,
         })
     }
 }
@@ -240,12 +242,12 @@ mod tests {
         use std::os::fd::AsRawFd as _;
 
         let (reader, writer) = io::pipe().unwrap();
-        let target = LogFileConfig {
+        let config = LogFileConfig {
             path: format!("/proc/self/fd/{}", writer.as_raw_fd()).into(),
             rotate_bytes: 0,
             max_rotated_files: 1,
         };
-        let mut file = LogFile::open(target).unwrap();
+        let mut file = LogFile::open(config).unwrap();
         drop(reader);
         assert_eq!(
             file.write(b"one\n").unwrap_err().kind(),

@@ -25,7 +25,7 @@ pub use recent::RECENT_REQUESTS_MAX;
 pub use record::AuditRecord;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
-use crate::requester::Entry;
+use crate::requester::AuditEntry;
 use buckets::AccessLogBuffer;
 use parking_lot::Mutex;
 use queue::AuditQueue;
@@ -34,7 +34,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tenfour_outbound::events::{EventsConfigError, Token};
+use tenfour_outbound::events::{EventsConfigError, SecretToken};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::task::JoinHandle;
@@ -65,7 +65,7 @@ pub enum AuditTarget {
         /// An `http://` or `https://` URL.
         url: String,
         /// A bearer token to send in the `Authorization` header.
-        token: Option<Token>,
+        token: Option<SecretToken>,
     },
 }
 
@@ -146,7 +146,7 @@ impl AuditLog {
     pub fn recent_request_lines(&self, limit: usize) -> Option<Vec<String>> {
         self.recent_requests
             .as_ref()
-            .map(|recent_requests| recent_requests.lines(limit))
+            .map(|recent_requests| recent_requests.format_lines(limit))
     }
 
     /// Whether requests are recorded at all, either in an audit target or in the console's list of
@@ -167,9 +167,9 @@ impl AuditLog {
     /// Logs one line per element of `entries`, each of which describes one object that the request
     /// touched. Only the first line includes the request's byte counts. If `entries` is empty, logs
     /// `request_record` alone.
-    pub fn write_entries(&self, request_record: &AuditRecord<'_>, entries: &[Entry]) {
+    pub fn write_entries(&self, request_record: &AuditRecord<'_>, entries: &[AuditEntry]) {
         if entries.is_empty() {
-            self.write(request_record);
+            self.write_record(request_record);
         }
         for (index, entry) in entries.iter().enumerate() {
             let base_record = match index {
@@ -182,18 +182,18 @@ impl AuditLog {
                     ..*request_record
                 },
             };
-            self.write(&AuditRecord {
+            self.write_record(&AuditRecord {
                 verdict: Some(&entry.verdict),
                 admin_arguments: entry.admin_arguments.as_deref(),
                 version_id: entry.version_id.as_deref().or(base_record.version_id),
-                error: entry.error.as_deref().or(base_record.error),
+                error_code: entry.error_code.as_deref().or(base_record.error_code),
                 ..base_record
             });
         }
     }
 
     /// Logs one line.
-    pub fn write(&self, record: &AuditRecord<'_>) {
+    pub fn write_record(&self, record: &AuditRecord<'_>) {
         if let Some(active_log) = &self.active_log {
             active_log.queue.push(
                 &record.format_json_line(),
@@ -216,7 +216,7 @@ impl AuditLog {
         let all_counters =
             log_counters.chain([("bucket_log_lines_dropped", &*self.access_log_lines_dropped)]);
         all_counters
-            .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
+            .map(|(name, counter)| (name.to_owned(), counter.load(Ordering::Relaxed)))
             .collect()
     }
 

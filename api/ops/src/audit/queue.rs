@@ -14,7 +14,7 @@ const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 
 #[derive(Default)]
 pub(super) struct AuditQueue {
-    pending: Mutex<PendingLines>,
+    pending_lines: Mutex<PendingLines>,
     /// Set with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even if
     /// they exceed the queue's capacity. That can happen, because one multi-object delete can
     /// produce 1,000 lines. Only the rejection of new requests then bounds the queue.
@@ -52,14 +52,14 @@ impl AuditQueue {
             (false, true) => usize::MAX,
             (false, false) => QUEUE_BYTES_MAX,
         };
-        let mut pending = self.pending.lock();
-        if pending.is_closed || pending.text.len() + line.len() > max_bytes {
+        let mut pending_lines = self.pending_lines.lock();
+        if pending_lines.is_closed || pending_lines.text.len() + line.len() > max_bytes {
             self.lines_dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let was_empty = pending.text.is_empty();
-        pending.text.extend_from_slice(line.as_bytes());
-        drop(pending);
+        let was_empty = pending_lines.text.is_empty();
+        pending_lines.text.extend_from_slice(line.as_bytes());
+        drop(pending_lines);
         if was_empty {
             self.writer_wakeup.notify_one();
         }
@@ -69,18 +69,18 @@ impl AuditQueue {
     /// `ADMISSION_BYTES_MAX`.
     pub(super) fn can_admit_request(&self) -> bool {
         !self.last_write_failed.load(Ordering::Relaxed)
-            && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
+            && self.pending_lines.lock().text.len() < ADMISSION_BYTES_MAX
     }
 
     /// Waits for lines, and takes all of them. Returns `None` once the queue is closed and empty.
-    pub(super) async fn take(&self) -> Option<Bytes> {
+    pub(super) async fn take_all_lines(&self) -> Option<Bytes> {
         loop {
             {
-                let mut pending = self.pending.lock();
-                if !pending.text.is_empty() {
-                    return Some(std::mem::take(&mut pending.text).into());
+                let mut pending_lines = self.pending_lines.lock();
+                if !pending_lines.text.is_empty() {
+                    return Some(std::mem::take(&mut pending_lines.text).into());
                 }
-                if pending.is_closed {
+                if pending_lines.is_closed {
                     return None;
                 }
             }
@@ -89,7 +89,7 @@ impl AuditQueue {
     }
 
     pub(super) fn close(&self) {
-        self.pending.lock().is_closed = true;
+        self.pending_lines.lock().is_closed = true;
         self.writer_wakeup.notify_one();
     }
 }
@@ -108,13 +108,16 @@ mod tests {
         }
         assert!(!queue.can_admit_request());
         assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 2);
-        assert_eq!(queue.take().await.unwrap().len(), QUEUE_BYTES_MAX);
+        assert_eq!(queue.take_all_lines().await.unwrap().len(), QUEUE_BYTES_MAX);
         assert!(queue.can_admit_request());
         queue.push("last\n", false);
         queue.close();
         queue.push("late\n", false);
-        assert_eq!(queue.take().await.as_deref(), Some(&b"last\n"[..]));
-        assert_eq!(queue.take().await, None);
+        assert_eq!(
+            queue.take_all_lines().await.as_deref(),
+            Some(&b"last\n"[..])
+        );
+        assert_eq!(queue.take_all_lines().await, None);
         assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 3);
     }
 
@@ -152,6 +155,6 @@ mod tests {
             queue.push(&line, false);
         }
         assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 2);
-        assert_eq!(queue.take().await.unwrap().len(), QUEUE_BYTES_MAX);
+        assert_eq!(queue.take_all_lines().await.unwrap().len(), QUEUE_BYTES_MAX);
     }
 }

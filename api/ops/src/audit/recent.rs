@@ -4,7 +4,7 @@
 //! Records are stored unformatted, and rendered only when they are viewed.
 
 use super::record::{
-    AuditRecord, FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate,
+    AuditRecord, FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate_with_ellipsis,
 };
 use crate::requester::Verdict;
 use parking_lot::Mutex;
@@ -17,10 +17,10 @@ use tenfour_access::Decision;
 pub const RECENT_REQUESTS_MAX: usize = 1000;
 
 #[derive(Default)]
-pub(super) struct RecentRequests(Mutex<VecDeque<OwnedRecord>>);
+pub(super) struct RecentRequests(Mutex<VecDeque<OwnedAuditRecord>>);
 
 #[derive(Default)]
-struct OwnedRecord {
+struct OwnedAuditRecord {
     time_ms: u64,
     request_id: String,
     entry_index: usize,
@@ -66,14 +66,14 @@ impl RecentRequests {
         let mut owned_record = if records.len() >= RECENT_REQUESTS_MAX {
             records.pop_front().unwrap_or_default()
         } else {
-            OwnedRecord::default()
+            OwnedAuditRecord::default()
         };
         owned_record.copy_from(record);
         records.push_back(owned_record);
     }
 
     /// Returns the log lines of the `limit` most recent requests, newest first.
-    pub(super) fn lines(&self, limit: usize) -> Vec<String> {
+    pub(super) fn format_lines(&self, limit: usize) -> Vec<String> {
         self.0
             .lock()
             .iter()
@@ -85,13 +85,13 @@ impl RecentRequests {
 }
 
 fn assign_truncated(destination: &mut String, text: &str, max_bytes: usize) {
-    let text = truncate(text, max_bytes);
+    let text = truncate_with_ellipsis(text, max_bytes);
     destination.clear();
     destination.reserve_exact(text.len());
     destination.push_str(&text);
 }
 
-impl OwnedRecord {
+impl OwnedAuditRecord {
     /// Overwrites `self` with a copy of `record`, reusing the existing string allocations.
     fn copy_from(&mut self, record: &AuditRecord<'_>) {
         self.time_ms = record.time_ms;
@@ -122,7 +122,7 @@ impl OwnedRecord {
                 SHORT_FIELD_BYTES_MAX,
             ),
             (&mut self.access_key, record.access_key, usize::MAX),
-            (&mut self.error_code, record.error, usize::MAX),
+            (&mut self.error_code, record.error_code, usize::MAX),
         ] {
             match text {
                 Some(text) => assign_truncated(field.get_or_insert_default(), text, max_bytes),
@@ -136,7 +136,7 @@ impl OwnedRecord {
         let owned_verdict = self.verdict.get_or_insert_with(|| Verdict {
             principal_arn: String::new(),
             action: String::new(),
-            resource: String::new(),
+            resource_arn: String::new(),
             decision: Decision {
                 is_allowed: false,
                 reason: String::new(),
@@ -149,8 +149,8 @@ impl OwnedRecord {
         );
         assign_truncated(&mut owned_verdict.action, &verdict.action, usize::MAX);
         assign_truncated(
-            &mut owned_verdict.resource,
-            &verdict.resource,
+            &mut owned_verdict.resource_arn,
+            &verdict.resource_arn,
             FIELD_BYTES_MAX,
         );
         let (owned_decision, reason) = (&mut owned_verdict.decision, &verdict.decision.reason);
@@ -172,7 +172,7 @@ impl OwnedRecord {
             method: &self.method,
             path: &self.path,
             status: self.status,
-            error: self.error_code.as_deref(),
+            error_code: self.error_code.as_deref(),
             bytes_in: self.bytes_in,
             bytes_out: self.bytes_out,
             duration: self.duration,
@@ -200,7 +200,7 @@ mod tests {
             method: "GET",
             path,
             status: Some(status),
-            error: None,
+            error_code: None,
             bytes_in: None,
             bytes_out: 7,
             duration: Duration::from_millis(2),
@@ -215,7 +215,7 @@ mod tests {
         for key_number in 0..=RECENT_REQUESTS_MAX {
             recent_requests.push(&make_get_record(&format!("/photos/{key_number}"), 200));
         }
-        let lines = recent_requests.lines(usize::MAX);
+        let lines = recent_requests.format_lines(usize::MAX);
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
         assert_eq!(
             lines[0],
@@ -225,20 +225,20 @@ mod tests {
             lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),
             "the oldest request must have been evicted"
         );
-        assert_eq!(recent_requests.lines(2).len(), 2);
+        assert_eq!(recent_requests.format_lines(2).len(), 2);
     }
 
     #[test]
-    fn admin_api_reads_are_recorded_only_when_denied() {
+    fn successful_admin_api_reads_are_not_recorded() {
         let recent_requests = RecentRequests::default();
         recent_requests.push(&make_get_record("/-/admin/v1/cluster", 200));
-        assert!(recent_requests.lines(9).is_empty());
+        assert!(recent_requests.format_lines(9).is_empty());
         recent_requests.push(&make_get_record("/-/admin/v1/cluster", 403));
-        assert_eq!(recent_requests.lines(9).len(), 1);
+        assert_eq!(recent_requests.format_lines(9).len(), 1);
         let verdict = Verdict {
             principal_arn: "alice".to_owned(),
             action: "s3:GetObject".to_owned(),
-            resource: "arn:aws:s3:::photos/-/a".to_owned(),
+            resource_arn: "arn:aws:s3:::photos/-/a".to_owned(),
             decision: Decision {
                 is_allowed: true,
                 reason: "alice owns the bucket".into(),
@@ -249,7 +249,7 @@ mod tests {
             ..make_get_record("/-/a", 200)
         });
         assert_eq!(
-            recent_requests.lines(9).len(),
+            recent_requests.format_lines(9).len(),
             2,
             "a request for a `/-/` key in a virtual-hosted bucket must be recorded"
         );

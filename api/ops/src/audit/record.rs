@@ -51,7 +51,7 @@ pub struct AuditRecord<'a> {
     /// request failed.
     pub status: Option<u16>,
     /// The S3 error code, such as `AccessDenied`.
-    pub error: Option<&'a str>,
+    pub error_code: Option<&'a str>,
     /// Size of the request body, if it was received completely.
     pub bytes_in: Option<u64>,
     /// Bytes of the response body that were sent.
@@ -109,7 +109,7 @@ impl AuditRecord<'_> {
     /// Returns the record as a newline-terminated JSON line.
     pub(super) fn format_json_line(&self) -> String {
         let verdict = self.verdict;
-        let line = JsonLine {
+        let json_line = JsonLine {
             time: iso_date(self.time_ms),
             request_id: self.request_id,
             entry: NonZeroUsize::new(self.entry_index),
@@ -118,10 +118,11 @@ impl AuditRecord<'_> {
             principal: verdict.map(|verdict| verdict.principal_arn.as_str()),
             access_key: self.access_key,
             action: verdict.map(|verdict| verdict.action.as_str()),
-            resource: verdict.map(|verdict| truncate(&verdict.resource, FIELD_BYTES_MAX)),
+            resource: verdict
+                .map(|verdict| truncate_with_ellipsis(&verdict.resource_arn, FIELD_BYTES_MAX)),
             version_id: self
                 .version_id
-                .map(|id| truncate(id, SHORT_FIELD_BYTES_MAX)),
+                .map(|id| truncate_with_ellipsis(id, SHORT_FIELD_BYTES_MAX)),
             decision: verdict.map(|verdict| {
                 if verdict.decision.is_allowed {
                     "allow"
@@ -129,24 +130,25 @@ impl AuditRecord<'_> {
                     "deny"
                 }
             }),
-            reason: verdict
-                .map(|verdict| truncate(&verdict.decision.reason, SHORT_FIELD_BYTES_MAX)),
-            method: truncate(self.method, METHOD_BYTES_MAX),
-            path: truncate(self.path, FIELD_BYTES_MAX),
+            reason: verdict.map(|verdict| {
+                truncate_with_ellipsis(&verdict.decision.reason, SHORT_FIELD_BYTES_MAX)
+            }),
+            method: truncate_with_ellipsis(self.method, METHOD_BYTES_MAX),
+            path: truncate_with_ellipsis(self.path, FIELD_BYTES_MAX),
             arguments: self
                 .admin_arguments
-                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX)),
+                .map(|text| truncate_with_ellipsis(text, SHORT_FIELD_BYTES_MAX)),
             status: self.status,
-            error: self.error,
+            error: self.error_code,
             bytes_in: self.bytes_in,
             bytes_out: self.bytes_out,
             duration_ms: (self.duration.as_secs_f64() * 1e6).round() / 1e3,
             user_agent: self
                 .user_agent
-                .map(|text| truncate(text, SHORT_FIELD_BYTES_MAX)),
+                .map(|text| truncate_with_ellipsis(text, SHORT_FIELD_BYTES_MAX)),
         };
         // Serializing strings and numbers cannot fail.
-        let mut json = serde_json::to_string(&line).unwrap_or_default();
+        let mut json = serde_json::to_string(&json_line).unwrap_or_default();
         json.push('\n');
         json
     }
@@ -154,7 +156,7 @@ impl AuditRecord<'_> {
 
 /// Truncates `text` to at most `max_bytes` bytes. If anything was cut off, appends an ellipsis,
 /// which does not count towards the limit.
-pub(super) fn truncate(text: &str, max_bytes: usize) -> Cow<'_, str> {
+pub(super) fn truncate_with_ellipsis(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {
         return Cow::Borrowed(text);
     }
@@ -171,7 +173,7 @@ mod tests {
         let verdict = Verdict {
             principal_arn: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
-            resource: "arn:aws:s3:::photos/a\n\"b\"".into(),
+            resource_arn: "arn:aws:s3:::photos/a\n\"b\"".into(),
             decision: Decision {
                 is_allowed: false,
                 reason: "é".repeat(SHORT_FIELD_BYTES_MAX),
@@ -190,7 +192,7 @@ mod tests {
             method: "GET",
             path: "/photos/a%0A%22b%22",
             status: Some(403),
-            error: Some("AccessDenied"),
+            error_code: Some("AccessDenied"),
             bytes_in: None,
             bytes_out: 243,
             duration: Duration::from_micros(1500),
@@ -211,7 +213,7 @@ mod tests {
         );
         assert_eq!(
             (string_field("resource"), string_field("user_agent")),
-            (verdict.resource.clone(), "a\"b".into())
+            (verdict.resource_arn.clone(), "a\"b".into())
         );
         assert!(
             string_field("reason").ends_with("é…")
@@ -245,7 +247,7 @@ mod tests {
         let verdict = Verdict {
             principal_arn: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
-            resource: long_text.clone(),
+            resource_arn: long_text.clone(),
             decision: Decision {
                 is_allowed: false,
                 reason: long_text.clone(),
@@ -264,7 +266,7 @@ mod tests {
             method: &long_text,
             path: &long_text,
             status: None,
-            error: None,
+            error_code: None,
             bytes_in: None,
             bytes_out: 0,
             duration: Duration::ZERO,

@@ -39,7 +39,7 @@ impl FromStr for SyslogAddress {
     type Err = SyslogAddressError;
 
     fn from_str(address_text: &str) -> Result<Self, Self::Err> {
-        let parse_host_port = |address_text: &str| address_text.parse::<HostPort>().ok();
+        let parse_host_port = |host_port_text: &str| host_port_text.parse::<HostPort>().ok();
         let address = match address_text.split_once("://") {
             Some(("udp", host_port)) => parse_host_port(host_port).map(Self::Udp),
             Some(("tcp", host_port)) => parse_host_port(host_port).map(Self::Tcp),
@@ -63,10 +63,10 @@ impl fmt::Display for SyslogAddress {
 pub(super) struct SyslogSender {
     address: SyslogAddress,
     local_hostname: String,
-    connection: Option<Connection>,
+    connection: Option<SyslogConnection>,
 }
 
-enum Connection {
+enum SyslogConnection {
     Unix(UnixDatagram),
     Udp(UdpSocket),
     Tcp(TcpStream),
@@ -94,7 +94,7 @@ impl SyslogSender {
     /// for a datagram. After an error, the next call reconnects.
     pub(super) async fn send(&mut self, line: &str) -> io::Result<bool> {
         let message = self.format_message(line);
-        let mut connection = match self.connection.take().filter(Connection::is_open) {
+        let mut connection = match self.connection.take().filter(SyslogConnection::is_open) {
             Some(connection) => connection,
             None => self.connect().await?,
         };
@@ -114,12 +114,12 @@ impl SyslogSender {
         )
     }
 
-    async fn connect(&self) -> io::Result<Connection> {
+    async fn connect(&self) -> io::Result<SyslogConnection> {
         match &self.address {
             SyslogAddress::Unix(path) => {
                 let socket = UnixDatagram::unbound()?;
                 socket.connect(path)?;
-                Ok(Connection::Unix(socket))
+                Ok(SyslogConnection::Unix(socket))
             }
             SyslogAddress::Udp(host_port) => {
                 let server_addresses: Vec<_> = tokio::net::lookup_host(host_port.to_string())
@@ -130,16 +130,16 @@ impl SyslogSender {
                     .is_some_and(std::net::SocketAddr::is_ipv6);
                 let socket = UdpSocket::bind(if is_v6 { "[::]:0" } else { "0.0.0.0:0" }).await?;
                 socket.connect(&server_addresses[..]).await?;
-                Ok(Connection::Udp(socket))
+                Ok(SyslogConnection::Udp(socket))
             }
-            SyslogAddress::Tcp(host_port) => Ok(Connection::Tcp(
+            SyslogAddress::Tcp(host_port) => Ok(SyslogConnection::Tcp(
                 TcpStream::connect(host_port.to_string()).await?,
             )),
         }
     }
 }
 
-impl Connection {
+impl SyslogConnection {
     /// Returns false if the server has closed the connection. Check this before sending, because a
     /// message written to a closed connection would be lost without an error.
     fn is_open(&self) -> bool {
@@ -240,7 +240,12 @@ mod tests {
             assert_eq!(length_prefix.parse(), Ok(message.len()));
             assert_message_wraps_line(message, line);
             drop(stream);
-            let is_open = || sender.connection.as_ref().is_some_and(Connection::is_open);
+            let is_open = || {
+                sender
+                    .connection
+                    .as_ref()
+                    .is_some_and(SyslogConnection::is_open)
+            };
             while is_open() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

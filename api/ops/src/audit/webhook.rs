@@ -11,10 +11,10 @@
 use super::AuditError;
 use bytes::Bytes;
 use tenfour_outbound::events::webhook::Webhook;
-use tenfour_outbound::events::{SendError, Token};
+use tenfour_outbound::events::{SecretToken, SendError};
 
 /// Maximum size of a batch. A line that is longer than this is sent as a batch of its own.
-const POST_BYTES_MAX: usize = 1 << 20;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The result of writing audit lines to a file, syslog server or webhook. A write may handle only
 /// the first few lines. Each variant holds their total length in bytes.
@@ -29,33 +29,34 @@ pub(super) struct WebhookSink {
     webhook: Webhook,
     /// Size limit of the next batch. A rejected batch lowers it to half of that batch's size. Each
     /// accepted batch raises it a little.
-    batch_size_limit: usize,
+    batch_bytes_limit: usize,
 }
 
 impl WebhookSink {
-    pub(super) fn new(url: &str, token: Option<Token>) -> Result<Self, AuditError> {
+    pub(super) fn new(url: &str, token: Option<SecretToken>) -> Result<Self, AuditError> {
         let webhook = Webhook::new(url, token).map_err(AuditError::Webhook)?;
         Ok(Self {
             webhook,
-            batch_size_limit: POST_BYTES_MAX,
+            batch_bytes_limit: BATCH_BYTES_MAX,
         })
     }
 
     /// Sends one batch from the start of `lines`.
     pub(super) async fn send_batch(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
         loop {
-            let batch = leading_lines_within(lines, self.batch_size_limit);
+            let batch = leading_lines_within(lines, self.batch_bytes_limit);
             let error = match self.webhook.send(to_json_array(batch)).await {
                 Ok(()) => {
-                    self.batch_size_limit =
-                        (self.batch_size_limit + self.batch_size_limit / 8 + 1).min(POST_BYTES_MAX);
+                    self.batch_bytes_limit =
+                        (self.batch_bytes_limit + self.batch_bytes_limit / 8 + 1)
+                            .min(BATCH_BYTES_MAX);
                     return Ok(WriteOutcome::Written(batch.len()));
                 }
                 Err(error) if !error.is_rejection() => return Err(error),
                 Err(error) => error,
             };
             if batch.iter().filter(|&&byte| byte == b'\n').count() > 1 {
-                self.batch_size_limit = batch.len() / 2;
+                self.batch_bytes_limit = batch.len() / 2;
             } else {
                 let accepts_empty_batch = self.webhook.send(to_json_array(&[])).await.is_ok();
                 return if accepts_empty_batch {
@@ -196,15 +197,16 @@ mod tests {
     #[test]
     fn batches_are_json_arrays_of_whole_lines() {
         assert_eq!(to_json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
-        let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
-        let batch = leading_lines_within(&lines, POST_BYTES_MAX);
+        let lines = b"{\"a\":1}\n".repeat(BATCH_BYTES_MAX / 4);
+        let batch = leading_lines_within(&lines, BATCH_BYTES_MAX);
         assert!(
-            batch.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&batch.len())
+            batch.ends_with(b"}\n")
+                && (BATCH_BYTES_MAX - 8..=BATCH_BYTES_MAX).contains(&batch.len())
         );
-        let long_input = [vec![b'x'; 2 * POST_BYTES_MAX], b"\n{}\n".to_vec()].concat();
+        let long_input = [vec![b'x'; 2 * BATCH_BYTES_MAX], b"\n{}\n".to_vec()].concat();
         assert_eq!(
-            leading_lines_within(&long_input, POST_BYTES_MAX).len(),
-            2 * POST_BYTES_MAX + 1
+            leading_lines_within(&long_input, BATCH_BYTES_MAX).len(),
+            2 * BATCH_BYTES_MAX + 1
         );
     }
 }

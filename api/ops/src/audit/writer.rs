@@ -64,7 +64,7 @@ impl AuditSink {
 
     /// Writes one or more lines from the start of `lines`. After an error, the same lines can be
     /// retried.
-    async fn write(&mut self, lines: &Bytes) -> Result<WriteOutcome, WriteError> {
+    async fn write_leading_lines(&mut self, lines: &Bytes) -> Result<WriteOutcome, WriteError> {
         match self {
             Self::File(file) => {
                 let (file, lines) = (file.clone(), lines.clone());
@@ -120,9 +120,9 @@ impl AuditWriter {
 
     /// Runs until the queue is closed and empty.
     pub(super) async fn run(mut self) {
-        while let Some(mut lines) = self.queue.take().await {
+        while let Some(mut lines) = self.queue.take_all_lines().await {
             while !lines.is_empty() {
-                match self.sink.write(&lines).await {
+                match self.sink.write_leading_lines(&lines).await {
                     Ok(outcome) => {
                         let (consumed_bytes, line_counter) = match outcome {
                             WriteOutcome::Written(byte_count) => {
@@ -169,9 +169,9 @@ impl AuditWriter {
     }
 
     fn warn_about_dropped_lines(&mut self) {
-        let total_dropped = self.queue.lines_dropped.load(Ordering::Relaxed);
-        let newly_dropped_lines = total_dropped
-            - std::mem::replace(&mut self.dropped_lines_at_last_warning, total_dropped);
+        let total_dropped_lines = self.queue.lines_dropped.load(Ordering::Relaxed);
+        let newly_dropped_lines = total_dropped_lines
+            - std::mem::replace(&mut self.dropped_lines_at_last_warning, total_dropped_lines);
         if newly_dropped_lines > 0 {
             tracing::warn!(
                 lines = newly_dropped_lines,

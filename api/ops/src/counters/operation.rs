@@ -5,7 +5,7 @@ use tenfour_types::native;
 
 /// The operation of a request, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Operation {
+pub enum MetricsOperation {
     GetObject,
     HeadObject,
     PutObject,
@@ -51,7 +51,7 @@ pub enum ResourceKind {
     Object,
 }
 
-impl Operation {
+impl MetricsOperation {
     /// All operations, in discriminant order.
     pub const ALL: [Self; 26] = [
         Self::GetObject,
@@ -156,12 +156,12 @@ impl Operation {
 }
 
 /// Returns the operation that a query parameter selects in a bucket request.
-fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<Operation> {
+fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<MetricsOperation> {
     Some(match parameter_name {
-        "uploads" => Operation::ListMultipartUploads,
-        "versions" => Operation::ListObjectVersions,
-        "delete" if method == "POST" => Operation::DeleteObjects,
-        "bundle" if method == "POST" => Operation::Bundle,
+        "uploads" => MetricsOperation::ListMultipartUploads,
+        "versions" => MetricsOperation::ListObjectVersions,
+        "delete" if method == "POST" => MetricsOperation::DeleteObjects,
+        "bundle" if method == "POST" => MetricsOperation::Bundle,
         "accelerate"
         | "acl"
         | "analytics"
@@ -184,7 +184,7 @@ fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<Op
         | "requestPayment"
         | "tagging"
         | "versioning"
-        | "website" => Operation::BucketSettings,
+        | "website" => MetricsOperation::BucketSettings,
         _ => return None,
     })
 }
@@ -194,16 +194,16 @@ fn object_subresource_operation(
     method: &str,
     parameter_name: &str,
     is_copy: bool,
-) -> Option<Operation> {
+) -> Option<MetricsOperation> {
     Some(match (parameter_name, method) {
-        ("uploads", "POST") => Operation::CreateMultipartUpload,
-        ("uploadId", "PUT") if is_copy => Operation::UploadPartCopy,
-        ("uploadId", "PUT") => Operation::UploadPart,
-        ("uploadId", "POST") => Operation::CompleteMultipartUpload,
-        ("uploadId", "DELETE") => Operation::AbortMultipartUpload,
-        ("uploadId", _) => Operation::ListParts,
+        ("uploads", "POST") => MetricsOperation::CreateMultipartUpload,
+        ("uploadId", "PUT") if is_copy => MetricsOperation::UploadPartCopy,
+        ("uploadId", "PUT") => MetricsOperation::UploadPart,
+        ("uploadId", "POST") => MetricsOperation::CompleteMultipartUpload,
+        ("uploadId", "DELETE") => MetricsOperation::AbortMultipartUpload,
+        ("uploadId", _) => MetricsOperation::ListParts,
         ("acl" | "attributes" | "legal-hold" | "retention" | "tagging", _) => {
-            Operation::ObjectSettings
+            MetricsOperation::ObjectSettings
         }
         _ => return None,
     })
@@ -246,25 +246,25 @@ mod tests {
             ("OPTIONS", Object, None, "Preflight"),
         ] {
             assert_eq!(
-                Operation::from_http(method, resource_kind, query, false).name(),
+                MetricsOperation::from_http(method, resource_kind, query, false).name(),
                 expected,
                 "{method} {query:?}"
             );
         }
         assert_eq!(
-            Operation::from_http("PUT", Object, None, true),
-            Operation::CopyObject
+            MetricsOperation::from_http("PUT", Object, None, true),
+            MetricsOperation::CopyObject
         );
         assert_eq!(
-            Operation::from_http("PUT", Object, Some("uploadId=x"), true),
-            Operation::UploadPartCopy
+            MetricsOperation::from_http("PUT", Object, Some("uploadId=x"), true),
+            MetricsOperation::UploadPartCopy
         );
     }
 
     #[test]
     fn all_operations_are_in_discriminant_order() {
         assert!(
-            Operation::ALL
+            MetricsOperation::ALL
                 .iter()
                 .enumerate()
                 .all(|(index, operation)| *operation as usize == index)

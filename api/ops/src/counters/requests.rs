@@ -4,7 +4,7 @@
 //! Each request updates a few atomics after its last byte is sent. Recording a successful request
 //! neither allocates nor blocks.
 
-use super::Operation;
+use super::MetricsOperation;
 use super::named::NamedCounters;
 use super::slowest::{SlowRequest, SlowRequestLog};
 use serde::{Deserialize, Serialize};
@@ -37,14 +37,14 @@ const TRANSPORT_NAMES: [&str; 3] = ["http", "http+verbs", "rdma"];
 #[derive(Debug)]
 pub struct RequestCounters {
     /// Latency histograms, as a flattened array indexed by `[operation][status class][transport]`.
-    latencies: Box<[Histogram]>,
+    latency_histograms: Box<[Histogram]>,
     /// Traffic counters, as a flattened array indexed by `[operation][transport]`.
     traffic: Box<[TrafficCounters]>,
     errors_by_code: NamedCounters<AtomicU64>,
     counters_by_bucket: NamedCounters<BucketCounters>,
     /// Maximum number of S3 buckets that get their own counters. The default, 0, disables
     /// per-bucket counters.
-    max_buckets: AtomicUsize,
+    max_tracked_buckets: AtomicUsize,
     slow_requests: SlowRequestLog,
 }
 
@@ -67,12 +67,12 @@ pub struct BucketCounters {
 /// A finished request, as passed to `RequestCounters::record`.
 #[derive(Clone, Copy, Debug)]
 pub struct CompletedRequest<'a> {
-    pub operation: Operation,
+    pub operation: MetricsOperation,
     pub transport: RequestTransport,
     /// The response status; `None` if the client disconnected first.
     pub status: Option<u16>,
     /// The S3 error code.
-    pub error: Option<&'a str>,
+    pub error_code: Option<&'a str>,
     /// Time to the first byte of the response.
     pub time_to_first_byte: Option<Duration>,
     /// Time to the last byte of the response.
@@ -82,14 +82,14 @@ pub struct CompletedRequest<'a> {
     /// Bytes of the response body.
     pub bytes_sent: u64,
     /// The counters of the request's bucket, if per-bucket counters are kept for it.
-    pub bucket: Option<&'a BucketCounters>,
+    pub bucket_counters: Option<&'a BucketCounters>,
 }
 
 impl Default for RequestCounters {
     fn default() -> Self {
-        let operation_count = Operation::ALL.len();
+        let operation_count = MetricsOperation::ALL.len();
         Self {
-            latencies: (0..operation_count * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
+            latency_histograms: (0..operation_count * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
                 .map(|_| Histogram::default())
                 .collect(),
             traffic: (0..operation_count * TRANSPORT_NAMES.len())
@@ -97,7 +97,7 @@ impl Default for RequestCounters {
                 .collect(),
             errors_by_code: NamedCounters::default(),
             counters_by_bucket: NamedCounters::default(),
-            max_buckets: AtomicUsize::new(0),
+            max_tracked_buckets: AtomicUsize::new(0),
             slow_requests: SlowRequestLog::default(),
         }
     }
@@ -106,25 +106,25 @@ impl Default for RequestCounters {
 impl RequestCounters {
     /// Enables per-bucket counters for the first `limit` buckets that receive requests.
     pub fn set_bucket_limit(&self, limit: usize) {
-        self.max_buckets.store(limit, Ordering::Relaxed);
+        self.max_tracked_buckets.store(limit, Ordering::Relaxed);
     }
 
     /// Whether per-bucket counters are enabled.
     pub fn has_bucket_counters(&self) -> bool {
-        self.max_buckets.load(Ordering::Relaxed) > 0
+        self.max_tracked_buckets.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the counters of a bucket, which must exist, and creates them if necessary. If too
     /// many buckets have counters, tries to evict those for which `bucket_exists` returns false.
     /// Returns `None` if that frees no space.
-    pub fn bucket_counters(
+    pub fn ensure_bucket_counters(
         &self,
         bucket_name: &str,
         bucket_exists: impl Fn(&str) -> bool,
     ) -> Option<Arc<BucketCounters>> {
         self.counters_by_bucket.get_or_insert(
             bucket_name,
-            self.max_buckets.load(Ordering::Relaxed),
+            self.max_tracked_buckets.load(Ordering::Relaxed),
             bucket_exists,
         )
     }
@@ -141,7 +141,7 @@ impl RequestCounters {
         let status_class_index = request.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
         });
-        if let Some(histogram) = self.latencies.get(
+        if let Some(histogram) = self.latency_histograms.get(
             (operation_index * STATUS_CLASSES.len() + status_class_index) * TRANSPORT_NAMES.len()
                 + transport_index,
         ) {
@@ -163,15 +163,15 @@ impl RequestCounters {
             let status_text = || request.status.unwrap_or_default().to_string();
             // A response without a body, such as the response to a HEAD, has no error code. Count
             // it under its status instead.
-            let code = request.error.map_or_else(status_text, str::to_owned);
+            let code_or_status = request.error_code.map_or_else(status_text, str::to_owned);
             if let Some(error_counter) =
                 self.errors_by_code
-                    .get_or_insert(&code, ERROR_CODES_MAX, |_| true)
+                    .get_or_insert(&code_or_status, ERROR_CODES_MAX, |_| true)
             {
                 add_if_nonzero(&error_counter, 1);
             }
         }
-        if let Some(bucket_counters) = request.bucket {
+        if let Some(bucket_counters) = request.bucket_counters {
             bucket_counters.latency.record(request.duration);
             add_if_nonzero(&bucket_counters.error_count, u64::from(is_error));
             add_if_nonzero(&bucket_counters.bytes_received, request.bytes_received);
@@ -194,13 +194,13 @@ impl RequestCounters {
     pub fn metrics(&self) -> RequestMetrics {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let mut metrics = RequestMetrics::default();
-        for (index, histogram) in self.latencies.iter().enumerate() {
-            let histogram = histogram.snapshot();
+        for (index, histogram) in self.latency_histograms.iter().enumerate() {
+            let histogram_snapshot = histogram.snapshot();
             let (operation_status_index, transport_index) =
                 (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
-            if histogram.count() > 0 {
+            if histogram_snapshot.count() > 0 {
                 let operation =
-                    Operation::ALL[operation_status_index / STATUS_CLASSES.len()].name();
+                    MetricsOperation::ALL[operation_status_index / STATUS_CLASSES.len()].name();
                 let (status_class, transport) = (
                     STATUS_CLASSES[operation_status_index % STATUS_CLASSES.len()].to_owned(),
                     TRANSPORT_NAMES[transport_index].to_owned(),
@@ -209,7 +209,7 @@ impl RequestCounters {
                     operation,
                     status: status_class,
                     transport,
-                    times: histogram,
+                    times: histogram_snapshot,
                 });
             }
         }
@@ -220,7 +220,7 @@ impl RequestCounters {
                 load(&traffic.bytes_sent),
             );
             if time_to_first_byte.count() + bytes_received + bytes_sent > 0 {
-                let operation = Operation::ALL[index / TRANSPORT_NAMES.len()].name();
+                let operation = MetricsOperation::ALL[index / TRANSPORT_NAMES.len()].name();
                 let transport = TRANSPORT_NAMES[index % TRANSPORT_NAMES.len()].to_owned();
                 metrics.flows.push(RequestTraffic {
                     operation,
@@ -237,19 +237,21 @@ impl RequestCounters {
             .map(|(code, count)| (code.to_string(), load(count)))
             .collect();
         let counters_by_bucket = self.counters_by_bucket.snapshot();
-        for (name, counters) in counters_by_bucket.iter() {
-            let (errors_by_code, bytes_received, bytes_sent) = (
+        for (bucket_name, counters) in counters_by_bucket.iter() {
+            let (error_count, bytes_received, bytes_sent) = (
                 load(&counters.error_count),
                 load(&counters.bytes_received),
                 load(&counters.bytes_sent),
             );
             let bucket_metrics = BucketMetrics {
                 times: counters.latency.snapshot(),
-                errors: errors_by_code,
+                errors: error_count,
                 received: bytes_received,
                 sent: bytes_sent,
             };
-            metrics.buckets.insert(name.to_string(), bucket_metrics);
+            metrics
+                .buckets
+                .insert(bucket_name.to_string(), bucket_metrics);
         }
         metrics.slowest = self.slow_requests.snapshot();
         metrics
@@ -364,15 +366,15 @@ mod tests {
     use super::*;
 
     const SUCCESSFUL_GET: CompletedRequest<'static> = CompletedRequest {
-        operation: Operation::GetObject,
+        operation: MetricsOperation::GetObject,
         transport: RequestTransport::Http,
         status: Some(200),
-        error: None,
+        error_code: None,
         time_to_first_byte: Some(Duration::from_millis(2)),
         duration: Duration::from_millis(20),
         bytes_received: 0,
         bytes_sent: 7,
-        bucket: None,
+        bucket_counters: None,
     };
 
     #[test]
@@ -384,12 +386,12 @@ mod tests {
         record(SUCCESSFUL_GET);
         record(CompletedRequest {
             status: Some(404),
-            error: Some("NoSuchKey"),
+            error_code: Some("NoSuchKey"),
             ..SUCCESSFUL_GET
         });
         record(CompletedRequest {
             status: Some(404),
-            operation: Operation::HeadObject,
+            operation: MetricsOperation::HeadObject,
             ..SUCCESSFUL_GET
         });
         record(CompletedRequest {
@@ -399,7 +401,7 @@ mod tests {
             ..SUCCESSFUL_GET
         });
         record(CompletedRequest {
-            operation: Operation::Other,
+            operation: MetricsOperation::Other,
             transport: RequestTransport::Rdma,
             status: Some(999),
             ..SUCCESSFUL_GET
@@ -453,19 +455,20 @@ mod tests {
     fn per_bucket_counters_respect_limit() {
         let counters = RequestCounters::default();
         assert!(
-            !counters.has_bucket_counters() && counters.bucket_counters("a", |_| true).is_none()
+            !counters.has_bucket_counters()
+                && counters.ensure_bucket_counters("a", |_| true).is_none()
         );
         counters.set_bucket_limit(1);
-        let bucket_counters = counters.bucket_counters("a\"b", |_| true).unwrap();
+        let bucket_counters = counters.ensure_bucket_counters("a\"b", |_| true).unwrap();
         counters.record(
             &CompletedRequest {
-                bucket: Some(&bucket_counters),
+                bucket_counters: Some(&bucket_counters),
                 status: Some(500),
                 ..SUCCESSFUL_GET
             },
             SlowRequest::default,
         );
-        assert!(counters.bucket_counters("c", |_| true).is_none());
+        assert!(counters.ensure_bucket_counters("c", |_| true).is_none());
         let metrics = counters.metrics();
         let bucket_metrics = &metrics.buckets["a\"b"];
         assert_eq!(

@@ -75,9 +75,9 @@ impl SlowRequestLog {
         request
             .path
             .truncate(request.path.floor_char_boundary(PATH_BYTES_MAX));
-        let mut windows = self.current_and_previous_window.lock();
-        self.rotate_windows(&mut windows, now_ms);
-        let [current_window, _] = &mut *windows;
+        let mut current_and_previous_window = self.current_and_previous_window.lock();
+        self.rotate_windows(&mut current_and_previous_window, now_ms);
+        let [current_window, _] = &mut *current_and_previous_window;
         let insert_index = current_window.partition_point(|other| other.seconds >= request.seconds);
         current_window.insert(insert_index, request);
         current_window.truncate(REQUESTS_PER_WINDOW);
@@ -90,9 +90,9 @@ impl SlowRequestLog {
     }
 
     fn snapshot_at(&self, now: Duration) -> Vec<SlowRequest> {
-        let mut windows = self.current_and_previous_window.lock();
-        self.rotate_windows(&mut windows, now.as_millis() as u64);
-        let mut requests = windows.concat();
+        let mut current_and_previous_window = self.current_and_previous_window.lock();
+        self.rotate_windows(&mut current_and_previous_window, now.as_millis() as u64);
+        let mut requests = current_and_previous_window.concat();
         requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         requests
     }

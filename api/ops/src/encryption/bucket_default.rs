@@ -56,11 +56,13 @@ impl DefaultEncryptionRule {
         match self.clone() {
             Self { is_kms: false, .. } => EncryptionRequest::S3,
             Self {
-                key_id, bucket_key, ..
+                key_id,
+                bucket_key: is_bucket_key_enabled,
+                ..
             } => EncryptionRequest::SseKms {
                 key_id,
                 encryption_context: None,
-                is_bucket_key_enabled: bucket_key,
+                is_bucket_key_enabled,
             },
         }
     }

@@ -23,7 +23,7 @@ use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    AccessError, Authorize, OpenObject, PutResult, Source, WriteDestination, WriteError,
+    AccessError, Authorize, ObjectSource, OpenObject, PutResult, WriteDestination, WriteError,
 };
 use crate::{Backend, OpError};
 use bucket_default::DefaultEncryptionRule;
@@ -144,7 +144,7 @@ impl WriteEncryption {
         let (customer_key, requested_kms_key_name) = match encryption_request {
             EncryptionRequest::S3 => (None, None),
             EncryptionRequest::SseKms { key_id, .. } => (None, key_id),
-            EncryptionRequest::SseC(key) => (Some(key), None),
+            EncryptionRequest::SseC(customer_key) => (Some(customer_key), None),
         };
         Ok(Self {
             data_key_and_params: Some(data_key_and_params),
@@ -165,7 +165,7 @@ impl WriteEncryption {
     ) -> Result<Self, Rejection> {
         let invalid_request_error =
             |message: &'static str| Err(Rejection::new("InvalidRequest", message));
-        let Some(encryption) = attributes::encryption(upload_headers) else {
+        let Some(encryption) = attributes::parse_encryption_header(upload_headers) else {
             return match customer_key {
                 None => Ok(Self::default()),
                 Some(_) => invalid_request_error(
@@ -301,13 +301,16 @@ impl WriteEncryption {
     }
 
     /// Attaches the data key to `source`, so that the PUT pipeline encrypts the source's data.
-    pub fn attach_key<'a>(&'a self, source: &'a mut dyn Source) -> SourceWithDataKey<'a> {
+    pub fn attach_data_key<'a>(
+        &'a self,
+        source: &'a mut dyn ObjectSource,
+    ) -> SourceWithDataKey<'a> {
         SourceWithDataKey {
             source,
             data_key: self
                 .data_key_and_params
                 .as_ref()
-                .map(|(key, encryption)| (key, encryption.kind)),
+                .map(|(data_key, encryption)| (data_key, encryption.kind)),
         }
     }
 
@@ -317,11 +320,11 @@ impl WriteEncryption {
         backend: &dyn Backend,
         authorizer: &dyn Authorize,
         destination: WriteDestination,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<PutResult, WriteError> {
         let guard = self.wrap_authorizer(authorizer);
         let result = backend
-            .put(&guard, destination, &mut self.attach_key(source))
+            .put(&guard, destination, &mut self.attach_data_key(source))
             .await;
         result.map_err(|error| {
             if guard.has_encryption_changed() {
@@ -382,11 +385,11 @@ pub enum ReadScope {
     Metadata,
     /// Metadata and checksums.
     Checksums,
-    Bytes,
+    Data,
 }
 
 /// Checks that the requester may read `scope` of an encrypted object. That can require SSE-KMS key
-/// permissions or the right SSE-C key. For `ReadScope::Bytes`, also unwraps the data key and passes
+/// permissions or the right SSE-C key. For `ReadScope::Data`, also unwraps the data key and passes
 /// it to the object's body stream.
 pub async fn unlock_for_read(
     backend: &dyn Backend,
@@ -399,13 +402,13 @@ pub async fn unlock_for_read(
     let is_sse_c = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
     if customer_key.is_some() && !is_sse_c {
         let message = "The encryption parameters are not applicable to this object.";
-        return Err(OpError::Invalid(message.to_owned()));
+        return Err(OpError::InvalidRequest(message.to_owned()));
     }
     let Some(encryption) = encryption else {
         return Ok(());
     };
     match scope {
-        ReadScope::Bytes => {
+        ReadScope::Data => {
             permission::authorize_key_actions(
                 backend,
                 access_request,
@@ -462,8 +465,8 @@ pub fn may_decrypt(
     access_request: &AccessRequest,
     encryption: &Encryption,
 ) -> bool {
-    let actions = permission::READ_ACTIONS;
-    permission::is_key_use_allowed(backend, access_request, encryption, actions)
+    let kms_actions = permission::READ_ACTIONS;
+    permission::is_key_use_allowed(backend, access_request, encryption, kms_actions)
         && !backend
             .keys()
             .is_key_disabled(&backend.config(), encryption)

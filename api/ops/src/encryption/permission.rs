@@ -18,17 +18,17 @@ pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
 /// these operations unwrap the data key that was generated when the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
-/// Authorizes `actions` on the object's encryption key, using the cached cluster configuration. If
+/// Authorizes `kms_actions` on the object's encryption key, using the cached cluster configuration. If
 /// access is denied, refreshes the configuration and tries again.
 pub(super) async fn authorize_key_actions(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     encryption: &Encryption,
-    actions: &[&str],
+    kms_actions: &[&str],
 ) -> Result<(), OpError> {
     let (key_manager, requester) = (backend.keys(), access_request.requester());
     let check_with_config = |config: &Config| {
-        check_key_permissions(&key_manager, requester, config, encryption, actions)
+        check_key_permissions(&key_manager, requester, config, encryption, kms_actions)
     };
     match check_with_config(&backend.config()) {
         Err(_) if !requester.is_anonymous() => {
@@ -38,20 +38,20 @@ pub(super) async fn authorize_key_actions(
     }
 }
 
-/// Whether the cached configuration allows `actions` on the object's encryption key. This check is
+/// Whether the cached configuration allows `kms_actions` on the object's encryption key. This check is
 /// not recorded in the audit log.
 pub(super) fn is_key_use_allowed(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     encryption: &Encryption,
-    actions: &[&str],
+    kms_actions: &[&str],
 ) -> bool {
     check_key_permissions(
         &backend.keys(),
         &access_request.requester().unaudited(),
         &backend.config(),
         encryption,
-        actions,
+        kms_actions,
     )
     .is_ok()
 }
@@ -61,10 +61,10 @@ fn check_key_permissions(
     requester: &Requester,
     config: &Config,
     encryption: &Encryption,
-    actions: &[&str],
+    kms_actions: &[&str],
 ) -> Result<(), AccessError> {
     match key_manager.restricted_key_arn(config, encryption) {
-        Some(key_arn) => actions
+        Some(key_arn) => kms_actions
             .iter()
             .try_for_each(|action| requester.authorize_key_or_remote_use(config, action, &key_arn)),
         None => Ok(()),
@@ -76,22 +76,22 @@ fn check_key_permissions(
 pub(super) struct KeyAuthorization {
     pub(super) key_manager: Arc<KeyManager>,
     pub(super) requester: Requester,
-    pub(super) actions: &'static [&'static str],
+    pub(super) kms_actions: &'static [&'static str],
 }
 
 impl KeyAuthorization {
-    /// Authorizes `actions` on the key, and returns an authorization that can be rechecked later.
+    /// Authorizes `kms_actions` on the key, and returns an authorization that can be rechecked later.
     pub(super) async fn authorize(
         backend: &dyn Backend,
         access_request: &AccessRequest,
         encryption: &Encryption,
-        actions: &'static [&'static str],
+        kms_actions: &'static [&'static str],
     ) -> Result<Self, OpError> {
-        authorize_key_actions(backend, access_request, encryption, actions).await?;
+        authorize_key_actions(backend, access_request, encryption, kms_actions).await?;
         Ok(Self {
             key_manager: backend.keys(),
             requester: access_request.requester().clone(),
-            actions,
+            kms_actions,
         })
     }
 
@@ -105,7 +105,7 @@ impl KeyAuthorization {
             &self.requester,
             config,
             encryption,
-            self.actions,
+            self.kms_actions,
         )
     }
 

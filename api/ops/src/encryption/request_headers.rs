@@ -12,9 +12,9 @@ use tenfour_kms::{CustomerKey, EncryptionRequest};
 /// Selects the encryption method. Its value is `AES256` for SSE-S3, or `aws:kms` for SSE-KMS.
 pub const SSE_METHOD_HEADER: &str = "x-amz-server-side-encryption";
 /// The SSE-KMS key id.
-pub const KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+pub const KMS_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 /// The SSE-KMS encryption context: base64-encoded JSON.
-pub const CONTEXT_HEADER: &str = "x-amz-server-side-encryption-context";
+pub const ENCRYPTION_CONTEXT_HEADER: &str = "x-amz-server-side-encryption-context";
 /// Whether SSE-KMS should use an S3 Bucket Key.
 pub const BUCKET_KEY_HEADER: &str = "x-amz-server-side-encryption-bucket-key-enabled";
 /// The encryption algorithm name for SSE-S3 and SSE-C.
@@ -37,13 +37,13 @@ pub struct CustomerKeyHeaderNames {
 }
 
 /// The SSE-C headers for the object that the request reads or writes.
-pub const OBJECT_KEY_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNames {
+pub const SSE_C_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNames {
     algorithm: "x-amz-server-side-encryption-customer-algorithm",
     key: "x-amz-server-side-encryption-customer-key",
     md5: "x-amz-server-side-encryption-customer-key-md5",
 };
 /// The SSE-C headers for the source of a copy.
-pub const COPY_SOURCE_KEY_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNames {
+pub const SOURCE_SSE_C_HEADERS: CustomerKeyHeaderNames = CustomerKeyHeaderNames {
     algorithm: "x-amz-copy-source-server-side-encryption-customer-algorithm",
     key: "x-amz-copy-source-server-side-encryption-customer-key",
     md5: "x-amz-copy-source-server-side-encryption-customer-key-md5",
@@ -76,25 +76,30 @@ pub fn parse_for_write<T: AsRef<str>>(
     is_connection_secure: bool,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
-    let (sse_method, key_id, context) = (
+    let (sse_method, key_id, context_base64) = (
         header_value(SSE_METHOD_HEADER),
-        header_value(KEY_ID_HEADER),
-        header_value(CONTEXT_HEADER),
+        header_value(KMS_KEY_ID_HEADER),
+        header_value(ENCRYPTION_CONTEXT_HEADER),
     );
-    if let Some(key) = parse_customer_key(header_value, OBJECT_KEY_HEADERS, is_connection_secure)? {
+    if let Some(customer_key) =
+        parse_customer_key(header_value, SSE_C_HEADERS, is_connection_secure)?
+    {
         if sse_method.is_some() || key_id.is_some() {
             return Err(conflicting_modes_error());
         }
-        return Ok(Some(EncryptionRequest::SseC(key)));
+        return Ok(Some(EncryptionRequest::SseC(customer_key)));
     }
     match sse_method.as_deref() {
         Some(ALGORITHM_AWS_KMS) => {
             let is_bucket_key_enabled = header_value(BUCKET_KEY_HEADER)
                 .is_some_and(|value| value.eq_ignore_ascii_case("true"));
-            let context = context.as_deref().map(parse_context).transpose()?;
+            let encryption_context = context_base64
+                .as_deref()
+                .map(parse_encryption_context)
+                .transpose()?;
             Ok(Some(EncryptionRequest::SseKms {
                 key_id: key_id.filter(|id| !id.is_empty()),
-                encryption_context: context,
+                encryption_context,
                 is_bucket_key_enabled,
             }))
         }
@@ -103,7 +108,7 @@ pub fn parse_for_write<T: AsRef<str>>(
                  AES-256-GCM.";
             Err(Rejection::new("NotImplemented", message))
         }
-        None | Some(ALGORITHM_AES256) if key_id.is_some() || context.is_some() => {
+        None | Some(ALGORITHM_AES256) if key_id.is_some() || context_base64.is_some() => {
             Err(invalid_argument_error(
                 "Server Side Encryption with AWS KMS managed key requires HTTP header \
              x-amz-server-side-encryption : aws:kms",
@@ -162,13 +167,13 @@ pub fn parse_customer_key<T: AsRef<str>>(
     let key_bytes = key_bytes.ok_or_else(|| {
         invalid_argument_error("The secret key was invalid for the specified algorithm.")
     })?;
-    let key_base64 = CustomerKey(DataKey::new(key_bytes));
-    if key_md5_base64(&key_base64) != provided_md5.as_ref() {
+    let customer_key = CustomerKey(DataKey::new(key_bytes));
+    if key_md5_base64(&customer_key) != provided_md5.as_ref() {
         return Err(invalid_argument_error(
             "The calculated MD5 hash of the key did not match the hash that was provided.",
         ));
     }
-    Ok(Some(key_base64))
+    Ok(Some(customer_key))
 }
 
 /// Returns the key's MD5 in base64, which clients use to identify the key.
@@ -178,7 +183,7 @@ pub fn key_md5_base64(key: &CustomerKey) -> String {
     BASE64.encode(md5.finish())
 }
 
-fn parse_context(header_value: &str) -> Result<String, Rejection> {
+fn parse_encryption_context(header_value: &str) -> Result<String, Rejection> {
     let json = BASE64
         .decode(header_value)
         .ok()
@@ -187,13 +192,13 @@ fn parse_context(header_value: &str) -> Result<String, Rejection> {
         json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
     let json = valid_json.ok_or_else(|| {
         invalid_argument_error(format!(
-            "{CONTEXT_HEADER} must be a base64-encoded JSON object with string values, such as \
+            "{ENCRYPTION_CONTEXT_HEADER} must be a base64-encoded JSON object with string values, such as \
              {{\"project\":\"a\"}}."
         ))
     })?;
     if json.len() > CONTEXT_BYTES_MAX {
         return Err(invalid_argument_error(format!(
-            "{CONTEXT_HEADER} is longer than {CONTEXT_BYTES_MAX} bytes."
+            "{ENCRYPTION_CONTEXT_HEADER} is longer than {CONTEXT_BYTES_MAX} bytes."
         )));
     }
     Ok(json)
@@ -235,26 +240,26 @@ mod tests {
         let context_base64 = BASE64.encode("{\"a\":\"b\"}");
         let kms_result = parse(&[
             (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS),
-            (KEY_ID_HEADER, "k"),
-            (CONTEXT_HEADER, &context_base64),
+            (KMS_KEY_ID_HEADER, "k"),
+            (ENCRYPTION_CONTEXT_HEADER, &context_base64),
             (BUCKET_KEY_HEADER, "True"),
         ]);
         let Ok(Some(EncryptionRequest::SseKms {
             key_id,
-            encryption_context: context_base64,
+            encryption_context,
             is_bucket_key_enabled: true,
         })) = kms_result
         else {
             panic!("{kms_result:?}")
         };
         assert_eq!(
-            (key_id.as_deref(), context_base64.as_deref()),
+            (key_id.as_deref(), encryption_context.as_deref()),
             (Some("k"), Some("{\"a\":\"b\"}"))
         );
         let sse_c_result = parse(&[
-            (OBJECT_KEY_HEADERS.algorithm, ALGORITHM_AES256),
-            (OBJECT_KEY_HEADERS.key, ZERO_KEY_BASE64),
-            (OBJECT_KEY_HEADERS.md5, ZERO_KEY_MD5),
+            (SSE_C_HEADERS.algorithm, ALGORITHM_AES256),
+            (SSE_C_HEADERS.key, ZERO_KEY_BASE64),
+            (SSE_C_HEADERS.md5, ZERO_KEY_MD5),
         ]);
         let Ok(Some(EncryptionRequest::SseC(key))) = sse_c_result else {
             panic!("{sse_c_result:?}")
@@ -275,12 +280,15 @@ mod tests {
             "aws:kms",
         );
         assert_rejected(
-            &[(SSE_METHOD_HEADER, ALGORITHM_AES256), (KEY_ID_HEADER, "k")],
+            &[
+                (SSE_METHOD_HEADER, ALGORITHM_AES256),
+                (KMS_KEY_ID_HEADER, "k"),
+            ],
             "InvalidArgument",
             "requires HTTP header",
         );
         assert_rejected(
-            &[(KEY_ID_HEADER, "k")],
+            &[(KMS_KEY_ID_HEADER, "k")],
             "InvalidArgument",
             "requires HTTP header",
         );
@@ -288,7 +296,7 @@ mod tests {
             assert_rejected(
                 &[
                     (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS),
-                    (CONTEXT_HEADER, malformed_context),
+                    (ENCRYPTION_CONTEXT_HEADER, malformed_context),
                 ],
                 "InvalidArgument",
                 "JSON",
@@ -299,15 +307,15 @@ mod tests {
         assert_rejected(
             &[
                 (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS),
-                (CONTEXT_HEADER, &long_context),
+                (ENCRYPTION_CONTEXT_HEADER, &long_context),
             ],
             "InvalidArgument",
             "longer",
         );
         let (algorithm_header, key_header, md5_header) = (
-            (OBJECT_KEY_HEADERS.algorithm, ALGORITHM_AES256),
-            (OBJECT_KEY_HEADERS.key, ZERO_KEY_BASE64),
-            (OBJECT_KEY_HEADERS.md5, ZERO_KEY_MD5),
+            (SSE_C_HEADERS.algorithm, ALGORITHM_AES256),
+            (SSE_C_HEADERS.key, ZERO_KEY_BASE64),
+            (SSE_C_HEADERS.md5, ZERO_KEY_MD5),
         );
         assert_rejected(
             &[
@@ -335,33 +343,21 @@ mod tests {
             "client calculated MD5",
         );
         assert_rejected(
-            &[
-                (OBJECT_KEY_HEADERS.algorithm, "AES128"),
-                key_header,
-                md5_header,
-            ],
+            &[(SSE_C_HEADERS.algorithm, "AES128"), key_header, md5_header],
             "InvalidEncryptionAlgorithmError",
             "AES256",
         );
         assert_rejected(
-            &[
-                algorithm_header,
-                (OBJECT_KEY_HEADERS.key, "AAAA"),
-                md5_header,
-            ],
+            &[algorithm_header, (SSE_C_HEADERS.key, "AAAA"), md5_header],
             "InvalidArgument",
             "secret key was invalid",
         );
         assert_rejected(
-            &[
-                algorithm_header,
-                key_header,
-                (OBJECT_KEY_HEADERS.md5, "AAAA"),
-            ],
+            &[algorithm_header, key_header, (SSE_C_HEADERS.md5, "AAAA")],
             "InvalidArgument",
             "did not match",
         );
-        let get_header = |name: &str| (name == OBJECT_KEY_HEADERS.key).then_some(ZERO_KEY_BASE64);
+        let get_header = |name: &str| (name == SSE_C_HEADERS.key).then_some(ZERO_KEY_BASE64);
         let error = parse_for_write(get_header, false).unwrap_err();
         assert!(error.code() == "InvalidRequest" && error.message().contains("secure connection"));
     }

@@ -1,22 +1,22 @@
 //! Response headers that describe an object's encryption.
 
 use super::request_headers::{
-    ALGORITHM_AES256, ALGORITHM_AWS_KMS, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER,
-    OBJECT_KEY_HEADERS, SSE_METHOD_HEADER, key_md5_base64,
+    ALGORITHM_AES256, ALGORITHM_AWS_KMS, BUCKET_KEY_HEADER, ENCRYPTION_CONTEXT_HEADER,
+    KMS_KEY_ID_HEADER, SSE_C_HEADERS, SSE_METHOD_HEADER, key_md5_base64,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use tenfour_kms::CustomerKey;
 use tenfour_types::{Encryption, EncryptionKind};
 
-pub type Header = (&'static str, String);
+pub type ResponseHeader = (&'static str, String);
 
 /// Returns the encryption headers that every response about an object includes. `customer_key` is
 /// the SSE-C key that the request supplied, if any. Its MD5 is returned in one of the headers.
 pub fn for_object(
     encryption: Option<&Encryption>,
     customer_key: Option<&CustomerKey>,
-) -> Vec<Header> {
+) -> Vec<ResponseHeader> {
     let Some(encryption) = encryption else {
         return Vec::new();
     };
@@ -28,13 +28,13 @@ pub fn for_object(
                 .then(|| (BUCKET_KEY_HEADER, "true".to_owned()));
             let kms_headers = [
                 (SSE_METHOD_HEADER, ALGORITHM_AWS_KMS.to_owned()),
-                (KEY_ID_HEADER, encryption.key_id.clone()),
+                (KMS_KEY_ID_HEADER, encryption.key_id.clone()),
             ];
             kms_headers.into_iter().chain(bucket_key_header).collect()
         }
         EncryptionKind::Customer => {
-            let md5_header = customer_key.map(|key| (OBJECT_KEY_HEADERS.md5, key_md5_base64(key)));
-            [(OBJECT_KEY_HEADERS.algorithm, ALGORITHM_AES256.to_owned())]
+            let md5_header = customer_key.map(|key| (SSE_C_HEADERS.md5, key_md5_base64(key)));
+            [(SSE_C_HEADERS.algorithm, ALGORITHM_AES256.to_owned())]
                 .into_iter()
                 .chain(md5_header)
                 .collect()
@@ -43,11 +43,11 @@ pub fn for_object(
 }
 
 /// Returns the header with the SSE-KMS encryption context. Only responses to writes include it.
-pub fn context_header(encryption: &Encryption) -> Option<Header> {
+pub fn context_header(encryption: &Encryption) -> Option<ResponseHeader> {
     encryption
         .context
         .as_ref()
-        .map(|json| (CONTEXT_HEADER, BASE64.encode(json)))
+        .map(|json| (ENCRYPTION_CONTEXT_HEADER, BASE64.encode(json)))
 }
 
 #[cfg(test)]
@@ -74,15 +74,15 @@ mod tests {
         );
         assert_eq!(
             header_names(EncryptionKind::Kms).collect::<Vec<_>>(),
-            [SSE_METHOD_HEADER, KEY_ID_HEADER, BUCKET_KEY_HEADER]
+            [SSE_METHOD_HEADER, KMS_KEY_ID_HEADER, BUCKET_KEY_HEADER]
         );
         assert_eq!(
             header_names(EncryptionKind::Customer).collect::<Vec<_>>(),
-            [OBJECT_KEY_HEADERS.algorithm]
+            [SSE_C_HEADERS.algorithm]
         );
         assert_eq!(
             context_header(&make_encryption(EncryptionKind::Kms)),
-            Some((CONTEXT_HEADER, "e30=".into()))
+            Some((ENCRYPTION_CONTEXT_HEADER, "e30=".into()))
         );
         assert!(for_object(None, None).is_empty());
     }

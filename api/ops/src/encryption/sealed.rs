@@ -4,7 +4,7 @@
 use super::bucket_default::DefaultEncryptionRule;
 use super::permission::KeyAuthorization;
 use crate::transfer::{
-    AccessError, Authorize, BodySummary, ComputedDigests, EventOrigin, Source, SourceError,
+    AccessError, Authorize, BodySummary, ComputedDigests, EventOrigin, ObjectSource, SourceError,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
@@ -13,12 +13,12 @@ use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// A write's data, and the key to encrypt it with.
 pub struct SourceWithDataKey<'a> {
-    pub(super) source: &'a mut dyn Source,
+    pub(super) source: &'a mut dyn ObjectSource,
     pub(super) data_key: Option<(&'a DataKey, EncryptionKind)>,
 }
 
 #[async_trait::async_trait]
-impl Source for SourceWithDataKey<'_> {
+impl ObjectSource for SourceWithDataKey<'_> {
     fn size(&self) -> u64 {
         self.source.size()
     }
@@ -27,8 +27,8 @@ impl Source for SourceWithDataKey<'_> {
         self.source.is_size_exact()
     }
 
-    async fn ready(&mut self) -> Result<(), SourceError> {
-        self.source.ready().await
+    async fn wait_for_data(&mut self) -> Result<(), SourceError> {
+        self.source.wait_for_data().await
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn write_with_stale_default_is_rejected() {
+    fn write_is_rejected_if_bucket_default_changes() {
         let mut config = Config::default();
         let (no_default, sse_s3_default) = (None, Some(DefaultEncryptionRule::default()));
         let guard = EncryptionGuard::new(&AllowAll, Some(&no_default), None);
@@ -191,7 +191,7 @@ mod tests {
         let key_authorization = KeyAuthorization {
             key_manager: Arc::default(),
             requester,
-            actions: WRITE_ACTIONS,
+            kms_actions: WRITE_ACTIONS,
         };
         let (kind, data_key, key_id) = (EncryptionKind::Kms, vec![1], "a".to_owned());
         let encryption = Encryption {

@@ -18,31 +18,31 @@ type CacheEntry = (Arc<BucketSettings>, Arc<LifecycleConfig>);
 
 impl LifecycleRulesCache {
     /// Returns the bucket's rules, or `None` if it has none or they are unparsable.
-    pub fn get(
+    pub fn get_or_parse(
         &self,
         bucket_id: BucketId,
         settings: &Arc<BucketSettings>,
     ) -> Option<Arc<LifecycleConfig>> {
         let rules_text = settings.documents.get(DOCUMENT_NAME)?;
-        let mut cache = self.0.lock();
-        if let Some((cached_settings, rules)) = cache.get_mut(&bucket_id)
+        let mut entries = self.0.lock();
+        if let Some((cached_settings, rules)) = entries.get_mut(&bucket_id)
             && (Arc::ptr_eq(cached_settings, settings)
                 || cached_settings.documents.get(DOCUMENT_NAME) == Some(rules_text))
         {
             *cached_settings = Arc::clone(settings);
             return Some(Arc::clone(rules));
         }
-        let Some(rules) = LifecycleConfig::from_text(rules_text).map(Arc::new) else {
+        let Some(rules) = LifecycleConfig::from_json(rules_text).map(Arc::new) else {
             tracing::error!(
                 bucket = %bucket_id,
                 "failed to parse the bucket's lifecycle rules; no objects in the bucket will expire"
             );
             return None;
         };
-        if cache.len() >= CACHED_BUCKETS_MAX {
-            cache.clear();
+        if entries.len() >= CACHED_BUCKETS_MAX {
+            entries.clear();
         }
-        cache.insert(bucket_id, (Arc::clone(settings), Arc::clone(&rules)));
+        entries.insert(bucket_id, (Arc::clone(settings), Arc::clone(&rules)));
         Some(rules)
     }
 }
@@ -63,7 +63,7 @@ mod tests {
                 rules,
                 transition_minimum: None,
             }
-            .to_text();
+            .to_json();
             let documents = BTreeMap::from([(DOCUMENT_NAME.to_owned(), text)]);
             Arc::new(BucketSettings {
                 documents,
@@ -72,20 +72,20 @@ mod tests {
         };
         let (cache, bucket_id) = (LifecycleRulesCache::default(), BucketId(1));
         let first_rules = cache
-            .get(bucket_id, &settings_with_rule_id("a"))
+            .get_or_parse(bucket_id, &settings_with_rule_id("a"))
             .expect("rules");
         let second_rules = cache
-            .get(bucket_id, &settings_with_rule_id("a"))
+            .get_or_parse(bucket_id, &settings_with_rule_id("a"))
             .expect("rules");
         assert!(Arc::ptr_eq(&first_rules, &second_rules));
         assert_eq!(
             cache
-                .get(bucket_id, &settings_with_rule_id("b"))
+                .get_or_parse(bucket_id, &settings_with_rule_id("b"))
                 .expect("rules")
                 .rules[0]
                 .id,
             "b"
         );
-        assert!(cache.get(bucket_id, &Arc::default()).is_none());
+        assert!(cache.get_or_parse(bucket_id, &Arc::default()).is_none());
     }
 }

@@ -123,7 +123,7 @@ impl LifecycleConfig {
 
     /// Returns the expiry of a version that became noncurrent at `replaced_ms`.
     /// `newer_version_count` is the number of noncurrent versions that are newer than this one.
-    pub fn noncurrent_expiry(
+    pub fn noncurrent_version_expiry(
         &self,
         object: &LifecycleObject<'_>,
         (replaced_ms, newer_version_count): (u64, u32),
@@ -265,7 +265,7 @@ mod tests {
             ..Filter::default()
         };
         let (no_tags, two_tags) = (make_tags(&[]), make_tags(&["a", "b"]));
-        for (make_filter, object, expected) in [
+        for (filter, object, expected) in [
             (
                 make_filter("", &[], None, None),
                 test_object("k", 0, &no_tags),
@@ -332,11 +332,7 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(
-                make_filter.matches(&object),
-                expected,
-                "{make_filter:?} {object:?}"
-            );
+            assert_eq!(filter.matches(&object), expected, "{filter:?} {object:?}");
         }
     }
 
@@ -389,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn lone_marker_expires_immediately_or_like_an_object() {
+    fn lone_delete_marker_expires_immediately_or_like_an_object() {
         let expiration = Some(Expiration {
             marker: Some(true),
             ..Expiration::default()
@@ -444,7 +440,7 @@ mod tests {
                 modified_ms: 1,
                 ..test_object("k", 0, &[])
             };
-            let expiry = lifecycle.noncurrent_expiry(
+            let expiry = lifecycle.noncurrent_version_expiry(
                 &object,
                 (NOON_MS, newer_version_count),
                 DEFAULT_DAY_LENGTH,

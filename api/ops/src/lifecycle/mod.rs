@@ -107,13 +107,13 @@ pub struct NoncurrentExpiration {
 
 impl LifecycleConfig {
     /// Serializes the rules for storage.
-    pub fn to_text(&self) -> String {
+    pub fn to_json(&self) -> String {
         // Serialization fails only for maps with non-string keys.
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Parses the output of `to_text`.
-    pub fn from_text(text: &str) -> Option<Self> {
+    /// Parses the output of `to_json`.
+    pub fn from_json(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
     }
 
@@ -126,7 +126,7 @@ impl LifecycleConfig {
 
     /// Returns the key prefixes that a lifecycle scan must list. Considers only the enabled rules
     /// for which `should_include_rule` returns true. The prefixes are sorted and do not overlap.
-    pub fn prefixes(&self, should_include_rule: impl Fn(&Rule) -> bool) -> Vec<String> {
+    pub fn scan_prefixes(&self, should_include_rule: impl Fn(&Rule) -> bool) -> Vec<String> {
         let rules = self
             .rules
             .iter()
@@ -177,16 +177,16 @@ mod tests {
             transition_minimum: None,
         };
         assert_eq!(
-            LifecycleConfig::from_text(&lifecycle.to_text()),
+            LifecycleConfig::from_json(&lifecycle.to_json()),
             Some(lifecycle)
         );
         let minimal_json = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
         assert!(
-            LifecycleConfig::from_text(minimal_json).is_some(),
+            LifecycleConfig::from_json(minimal_json).is_some(),
             "missing fields must default to empty"
         );
         assert_eq!(
-            LifecycleConfig::from_text("<LifecycleConfiguration/>"),
+            LifecycleConfig::from_json("<LifecycleConfiguration/>"),
             None
         );
     }
@@ -211,7 +211,7 @@ mod tests {
                 rules,
                 transition_minimum: None,
             }
-            .prefixes(Rule::aborts_uploads)
+            .scan_prefixes(Rule::aborts_uploads)
         };
         assert_eq!(
             scan_prefixes_for(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]),
@@ -224,7 +224,7 @@ mod tests {
                 rules: vec![make_rule("", true)],
                 transition_minimum: None
             }
-            .prefixes(Rule::expires_objects_or_versions)
+            .scan_prefixes(Rule::expires_objects_or_versions)
             .is_empty()
         );
     }

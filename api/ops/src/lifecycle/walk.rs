@@ -8,9 +8,9 @@ use tenfour_metadata_client::api::index::VersionEntry;
 /// An expired object, version or delete marker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExpiredEntry {
-    Object(VersionEntry),
+    CurrentVersion(VersionEntry),
     /// A noncurrent version, which may be a delete marker.
-    Version(VersionEntry),
+    NoncurrentVersion(VersionEntry),
     /// A delete marker that is the only version of its key.
     LoneDeleteMarker(VersionEntry),
 }
@@ -43,7 +43,7 @@ impl ExpiryScan {
     ) -> [Option<ExpiredEntry>; 2] {
         let is_first_version_of_key = entry.is_latest || entry.key != self.current_key;
         let expired_delete_marker = if is_first_version_of_key {
-            self.finish()
+            self.finish_key()
         } else {
             None
         };
@@ -64,7 +64,7 @@ impl ExpiryScan {
                 self.pending_delete_marker = has_expired.then_some(entry);
                 None
             } else {
-                has_expired.then_some(ExpiredEntry::Object(entry))
+                has_expired.then_some(ExpiredEntry::CurrentVersion(entry))
             }
         } else {
             self.pending_delete_marker = None;
@@ -72,7 +72,7 @@ impl ExpiryScan {
             // was deleted. In those cases, use the modification time of the next newer version.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
-            let has_expired = is_due(lifecycle.noncurrent_expiry(
+            let has_expired = is_due(lifecycle.noncurrent_version_expiry(
                 &object,
                 (replaced_ms, self.noncurrent_count),
                 day_length,
@@ -80,7 +80,7 @@ impl ExpiryScan {
             self.noncurrent_count += 1;
             // Skip versions that Object Lock protects. A later scan will expire them.
             (has_expired && entry.attributes.is_deletable(now_ms, false))
-                .then_some(ExpiredEntry::Version(entry))
+                .then_some(ExpiredEntry::NoncurrentVersion(entry))
         };
         self.successor_modified_ms = modified_ms;
         [expired_delete_marker, expired_entry]
@@ -89,7 +89,7 @@ impl ExpiryScan {
     /// Finishes the current key. Returns the key's delete marker if it has expired and is the key's
     /// only version. `process_entry` calls this whenever the key changes. The caller must call it
     /// at the end of the listing.
-    pub fn finish(&mut self) -> Option<ExpiredEntry> {
+    pub fn finish_key(&mut self) -> Option<ExpiredEntry> {
         self.pending_delete_marker
             .take()
             .map(ExpiredEntry::LoneDeleteMarker)
@@ -122,7 +122,7 @@ mod tests {
                 },
                 modified_ms,
                 checksums: Vec::new(),
-                version: CommandId {
+                command_id: CommandId {
                     lease: LeaseId(1),
                     sequence: modified_ms,
                 },
@@ -147,7 +147,7 @@ mod tests {
         let mut expired_entries: Vec<_> = entries
             .flat_map(|entry| scan.process_entry(entry, &lifecycle, (now_ms, DAY_LENGTH)))
             .collect();
-        expired_entries.push(scan.finish());
+        expired_entries.push(scan.finish_key());
         let format_label = |(kind, entry): (&str, VersionEntry)| {
             format!("{kind}:{}{}", entry.key, entry.modified_ms)
         };
@@ -156,8 +156,8 @@ mod tests {
                 .into_iter()
                 .flatten()
                 .map(|expired_entry| match expired_entry {
-                    ExpiredEntry::Object(entry) => format_label(("object", entry)),
-                    ExpiredEntry::Version(entry) => format_label(("version", entry)),
+                    ExpiredEntry::CurrentVersion(entry) => format_label(("object", entry)),
+                    ExpiredEntry::NoncurrentVersion(entry) => format_label(("version", entry)),
                     ExpiredEntry::LoneDeleteMarker(entry) => format_label(("marker", entry)),
                 });
         labels.collect::<Vec<_>>().join(" ")
@@ -199,7 +199,7 @@ mod tests {
                 newer: Some(1),
             }),
         );
-        for (make_rule, now_ms, versions_text, expected_labels) in [
+        for (rule, now_ms, versions_text, expected_labels) in [
             (&current_age_rule, 20, "a1 b5 c15", "object:a1 object:b5"),
             (&current_age_rule, 19, "a1 b5 c15", ""),
             (&current_age_rule, 30, "a20 a5 b5", "object:a20 object:b5"),
@@ -223,7 +223,7 @@ mod tests {
             (&keep_one_rule, 30, "a15 a5 a1 b9 b8", "version:a1"),
         ] {
             assert_eq!(
-                find_expired(make_rule, now_ms, versions_text),
+                find_expired(rule, now_ms, versions_text),
                 expected_labels,
                 "{versions_text} at {now_ms}"
             );

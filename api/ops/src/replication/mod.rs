@@ -46,7 +46,7 @@ impl std::fmt::Display for ReplicationDestination {
 
 /// Validates a destination before a replication configuration is stored.
 #[async_trait::async_trait]
-pub trait DestinationCheck: Send + Sync {
+pub trait DestinationValidator: Send + Sync {
     /// Fails unless `destination` exists, has versioning enabled, and can receive replicas of
     /// `source_bucket`.
     async fn check(
@@ -97,9 +97,9 @@ impl ReplicationConfig {
         xml: String,
         previous_config: Option<&Self>,
     ) -> Self {
-        let has_same_selection = |previous_config: &&Self| {
-            let previous_filters = enabled_rules(&previous_config.rules).map(|rule| &rule.filter);
-            previous_config.destination == destination
+        let has_same_selection = |previous: &&Self| {
+            let previous_filters = enabled_rules(&previous.rules).map(|rule| &rule.filter);
+            previous.destination == destination
                 && previous_filters.eq(enabled_rules(&rules).map(|rule| &rule.filter))
         };
         let (scan_id, is_resync) = match previous_config.filter(has_same_selection) {
@@ -120,8 +120,8 @@ impl ReplicationConfig {
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
         // Parsing cannot fail, because only `to_bucket_change` writes this document.
-        let parse = || serde_json::from_str::<Self>(text).unwrap_or_default();
-        Some(settings.parsed_cache.get_or_init(parse))
+        let parse_config = || serde_json::from_str::<Self>(text).unwrap_or_default();
+        Some(settings.parsed_cache.get_or_init(parse_config))
     }
 
     pub fn to_bucket_change(&self) -> BucketChange {
@@ -268,15 +268,15 @@ pub fn apply_replication_rules(
             bucket,
             key,
             conditions,
-            marker_params: marker,
+            marker_params,
             deleted_ms,
             ..
-        } if !matches!(conditions.object, Precondition::Version(_)) => {
+        } if !matches!(conditions.precondition, Precondition::Version(_)) => {
             IndexCommand::AddReplicatedMarker {
                 bucket,
                 key,
                 conditions,
-                marker_params: marker,
+                marker_params,
                 deleted_ms,
             }
         }
@@ -302,12 +302,15 @@ mod tests {
         }
     }
 
-    fn make_config(rules: Vec<Rule>, previous: Option<&ReplicationConfig>) -> ReplicationConfig {
+    fn make_config(
+        rules: Vec<Rule>,
+        previous_config: Option<&ReplicationConfig>,
+    ) -> ReplicationConfig {
         ReplicationConfig::new(
             ReplicationDestination::default(),
             rules,
             String::new(),
-            previous,
+            previous_config,
         )
     }
 
@@ -329,7 +332,7 @@ mod tests {
                 key: ObjectKey::new(key).unwrap(),
                 version: None,
                 conditions: DeleteConditions {
-                    object: precondition,
+                    precondition,
                     ..DeleteConditions::default()
                 },
                 marker_params: NewVersion::default(),
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn disabled_rule_selects_nothing_but_still_covers_its_keys() {
+    fn disabled_rule_selects_no_versions_but_its_prefix_still_matches() {
         let disabled_rule = Rule {
             is_disabled: true,
             ..make_rule("a/", true)

@@ -20,7 +20,7 @@ use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versio
 
 /// Carries the version id, formatted like a pagination marker of ListObjectVersions. Unlike the
 /// plain id, that format also says where a null or imported version sorts among the key's versions.
-const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
+const VERSION_ID_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
 const MODIFIED_MS_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
@@ -48,7 +48,7 @@ pub fn bucket_fingerprint(bucket: &Bucket) -> String {
 /// Returns the request headers that carry a version's id, time and ETag to the destination.
 pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)> {
     let mut headers = vec![
-        (VERSION_HEADER, identity.id.to_listing_marker()),
+        (VERSION_ID_HEADER, identity.id.to_listing_marker()),
         (MODIFIED_MS_HEADER, identity.modified_ms.to_string()),
     ];
     headers.extend(identity.etag.map(|etag| (ETAG_HEADER, etag.to_string())));
@@ -63,7 +63,7 @@ impl ReplicaIdentity {
     /// Parses the replication headers. Returns `None` if the request has none of them.
     pub fn parse(get_header: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, Rejection> {
         let [version_id_text, modified_ms_text, etag_text] =
-            [VERSION_HEADER, MODIFIED_MS_HEADER, ETAG_HEADER].map(get_header);
+            [VERSION_ID_HEADER, MODIFIED_MS_HEADER, ETAG_HEADER].map(get_header);
         if version_id_text.is_none() && modified_ms_text.is_none() && etag_text.is_none() {
             return Ok(None);
         }
@@ -75,18 +75,18 @@ impl ReplicaIdentity {
             // Limit the id's `sequence`, which orders a key's versions. Later writes of the key
             // must be able to use higher values.
             Some(VersionRef::Id(id)) if id.foreign_id.is_some() || id.sequence <= TIME_MS_MAX => id,
-            _ => return Err(invalid_header_error(VERSION_HEADER)),
+            _ => return Err(invalid_header_error(VERSION_ID_HEADER)),
         };
         let modified_ms = modified_ms_text
             .and_then(|text| text.parse::<u64>().ok())
             .filter(|modified_ms| *modified_ms <= TIME_MS_MAX)
             .ok_or_else(|| invalid_header_error(MODIFIED_MS_HEADER))?;
-        let etag_text = etag_text
+        let etag_result = etag_text
             .map(|text| parse_etag(&text).ok_or_else(|| invalid_header_error(ETAG_HEADER)));
         Ok(Some(Self(VersionIdentity {
             id,
             modified_ms,
-            etag: etag_text.transpose()?,
+            etag: etag_result.transpose()?,
             ..VersionIdentity::default()
         })))
     }
@@ -94,11 +94,11 @@ impl ReplicaIdentity {
     /// Returns the IAM action that a replication request needs in addition to its S3 operation's
     /// actions.
     pub fn required_action(
-        operation: &str,
+        operation_name: &str,
         has_version_id: bool,
         has_header: impl Fn(&str) -> bool,
     ) -> Result<&'static str, Rejection> {
-        match operation {
+        match operation_name {
             _ if PRECONDITION_HEADERS.into_iter().any(has_header) => Err(Rejection::new(
                 "InvalidRequest",
                 "A replication request cannot have a precondition.",
@@ -186,8 +186,8 @@ mod tests {
 
     #[test]
     fn identity_round_trips_unless_it_is_out_of_range() {
-        let make_identity = |order, modified_ms| VersionIdentity {
-            id: VersionId::new(order, 0),
+        let make_identity = |sequence, modified_ms| VersionIdentity {
+            id: VersionId::new(sequence, 0),
             modified_ms,
             etag: parse_etag(&format!("{}-3", "ab".repeat(16))),
             ..VersionIdentity::default()

@@ -2,7 +2,7 @@
 
 use super::bucket_policies::{ParsedBucketPolicy, PublicAccessBlock, may_use_object_tags};
 use super::{
-    ActionOnResource, RequestContext, Requester, Verdict, identity_policies,
+    ActionOnResource, RequestContext, Requester, Verdict, applicable_identity_policies,
     overwrite_condition_keys,
 };
 use crate::actions::{self, PUT_OBJECT, is_allowed_for_initiator, may_depend_on_existing_object};
@@ -15,7 +15,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    ACCOUNT_ID, ApplicablePolicies, Context, Decision, Identity, PrincipalKind, condition_keys,
+    ACCOUNT_ID, ApplicablePolicies, ConditionContext, Decision, Identity, PrincipalKind,
+    condition_keys,
 };
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::EventKind;
@@ -41,7 +42,7 @@ struct AccessDetails {
     actions: Vec<&'static str>,
     /// The first of the operation's actions. It determines which condition keys the request has.
     main_action: &'static str,
-    key: Option<String>,
+    object_key: Option<String>,
     resource: String,
     /// Condition keys and their values, supplied by the operation rather than by the request's
     /// headers.
@@ -55,7 +56,7 @@ struct AccessDetails {
     prerequisite: Option<AccessRequest>,
     /// The IAM condition keys built by `condition_context`, and the identity for which they were
     /// built.
-    cached_context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
+    cached_context: Mutex<Option<(Arc<Identity>, Arc<ConditionContext>)>>,
 }
 
 /// The known state of the requested object. Policies and ACLs may depend on it.
@@ -103,7 +104,7 @@ impl AccessRequest {
     pub fn with_separate_audit_entry(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(request_context) = &mut request.requester.request_context {
-            request_context.trail = request_context.trail.add_object_trail(version_id);
+            request_context.audit_trail = request_context.audit_trail.add_object_trail(version_id);
         }
         request
     }
@@ -112,30 +113,30 @@ impl AccessRequest {
     /// missing or concerns another resource, adds a denial for this request's resource, so that the
     /// audit log names it.
     pub fn record_failure(&self, code: &str) {
-        let Some(context) = self.requester.request_context() else {
+        let Some(request_context) = self.requester.request_context() else {
             return;
         };
-        context.trail().record_error(code);
-        let (principal, reason) = match context.first_verdict() {
-            Some(verdict) if verdict.resource == self.details.resource => return,
+        request_context.audit_trail().record_error(code);
+        let (principal_arn, reason) = match request_context.first_verdict() {
+            Some(verdict) if verdict.resource_arn == self.details.resource => return,
             Some(Verdict {
-                principal_arn: principal,
+                principal_arn,
                 action,
-                resource,
+                resource_arn,
                 decision,
             }) => (
-                principal,
-                format!("{action} on {resource}: {}", decision.reason),
+                principal_arn,
+                format!("{action} on {resource_arn}: {}", decision.reason),
             ),
             None => (
                 String::new(),
                 "the request failed before any policy was evaluated".to_owned(),
             ),
         };
-        context.record_verdict(Verdict {
-            principal_arn: principal,
+        request_context.record_verdict(Verdict {
+            principal_arn,
             action: self.details.main_action.to_owned(),
-            resource: self.details.resource.clone(),
+            resource_arn: self.details.resource.clone(),
             decision: Decision {
                 is_allowed: false,
                 reason,
@@ -143,11 +144,11 @@ impl AccessRequest {
         });
     }
 
-    /// Returns a copy that reports `kind` in bucket notifications, instead of the default
+    /// Returns a copy that reports `event_kind` in bucket notifications, instead of the default
     /// `EventKind::Put`.
-    pub fn with_event_kind(&self, kind: EventKind) -> Self {
+    pub fn with_event_kind(&self, event_kind: EventKind) -> Self {
         Self {
-            event_kind: kind,
+            event_kind,
             ..self.clone()
         }
     }
@@ -162,7 +163,7 @@ impl AccessRequest {
         self.with_details(AccessDetails {
             actions,
             main_action,
-            key,
+            object_key: key,
             resource,
             ..AccessDetails::default()
         })
@@ -173,7 +174,7 @@ impl AccessRequest {
         let details = Arc::new(AccessDetails {
             actions: self.details.actions.clone(),
             main_action: self.details.main_action,
-            key: Some(key.to_owned()),
+            object_key: Some(key.to_owned()),
             resource: self.resource_arn(Some(key)),
             extra_condition_keys: self.details.extra_condition_keys.clone(),
             ignored_condition_key_prefixes: self.details.ignored_condition_key_prefixes,
@@ -207,20 +208,18 @@ impl AccessRequest {
     }
 
     /// Like [`Self::with_condition_keys`], but first drops the existing condition keys that start
-    /// with one of the lower-case `ignored_prefixes`. Otherwise a client could satisfy a policy
+    /// with one of the lower-case `ignored_condition_key_prefixes`. Otherwise a client could satisfy a policy
     /// condition with a header that the operation ignores.
-    pub fn replacing_condition_keys(
+    pub fn with_replaced_condition_keys(
         &self,
-        ignored_prefixes: &'static [&'static str],
+        ignored_condition_key_prefixes: &'static [&'static str],
         extra_condition_keys: Vec<ConditionKeyValue>,
     ) -> Self {
-        let retained_keys = self
-            .details
-            .extra_condition_keys
-            .iter()
-            .filter(|(key, _)| !has_any_prefix(&key.to_ascii_lowercase(), ignored_prefixes));
+        let retained_keys = self.details.extra_condition_keys.iter().filter(|(key, _)| {
+            !has_any_prefix(&key.to_ascii_lowercase(), ignored_condition_key_prefixes)
+        });
         self.with_details(AccessDetails {
-            ignored_condition_key_prefixes: ignored_prefixes,
+            ignored_condition_key_prefixes,
             extra_condition_keys: retained_keys.cloned().chain(extra_condition_keys).collect(),
             ..self.details.clone_without_cached_context()
         })
@@ -312,8 +311,8 @@ impl AccessRequest {
     }
 
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
-        let is_object_state_unknown =
-            matches!(self.details.object_state, ObjectState::Unknown) && self.details.key.is_some();
+        let is_object_state_unknown = matches!(self.details.object_state, ObjectState::Unknown)
+            && self.details.object_key.is_some();
         // A PUT never needs the existing object, because only the new object's tags and ACL matter.
         is_object_state_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
@@ -363,10 +362,10 @@ impl AccessRequest {
         config: &Config,
         attributes: &'a Attributes,
     ) -> Cow<'a, Attributes> {
-        let is_operation_denied = |operation| {
+        let is_operation_denied = |operation_name| {
             let has_version_id = self.details.main_action == "s3:GetObjectVersion";
             let request = self.with_object_attributes(Some(attributes.clone()));
-            !actions::for_operation(operation, has_version_id)
+            !actions::for_operation(operation_name, has_version_id)
                 .unwrap_or_default()
                 .iter()
                 .all(|action| request.also_allows(config, action))
@@ -416,10 +415,10 @@ impl AccessRequest {
         identity: &Arc<Identity>,
         bucket: &Bucket,
     ) -> bool {
-        let is_owner = identity.owner.as_ref() == Some(&bucket.owner);
+        let is_bucket_owner = identity.canonical_id.as_ref() == Some(&bucket.owner);
         let settings = config.settings.get(&bucket.id).map(|settings| &**settings);
         let is_root = identity.principal.kind == PrincipalKind::Root;
-        let denial = |reason: &str| Decision {
+        let make_denial = |reason: &str| Decision {
             is_allowed: false,
             reason: reason.to_owned(),
         };
@@ -430,17 +429,17 @@ impl AccessRequest {
         if self.details.actions.is_empty() {
             let has_limiting_policies =
                 identity.permissions_boundary.is_some() || !identity.session_policies.is_empty();
-            let is_allowed = !has_limiting_policies && (is_owner || is_root);
+            let is_allowed = !has_limiting_policies && (is_bucket_owner || is_root);
             return is_allowed
                 || self.requester.record_decision(
                     identity,
                     action_on_resource(""),
-                    denial("only the bucket owner and root may perform this operation"),
+                    make_denial("only the bucket owner and root may perform this operation"),
                 );
         }
         if !is_root && self.needs_object_state(config, settings) {
             let decision =
-                denial("the policies depend on the object's tags, which were not looked up");
+                make_denial("the policies depend on the object's tags, which were not looked up");
             return self
                 .requester
                 .record_decision(identity, action_on_resource(""), decision);
@@ -449,32 +448,33 @@ impl AccessRequest {
             .and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket_name, settings));
         if parsed_policy
             .as_ref()
-            .is_some_and(|parsed_policy| parsed_policy.policy.is_none() && !is_root)
+            .is_some_and(|parsed| parsed.policy.is_none() && !is_root)
         {
             return self.requester.record_decision(
                 identity,
                 action_on_resource(""),
-                denial("the bucket's policy cannot be parsed"),
+                make_denial("the bucket's policy cannot be parsed"),
             );
         }
         self.details.actions.iter().all(|action| {
-            let is_initiator =
-                identity.owner.is_some() && identity.owner == self.details.upload_initiator_id;
+            let is_initiator = identity.canonical_id.is_some()
+                && identity.canonical_id == self.details.upload_initiator_id;
             let allow_reason = if is_initiator && is_allowed_for_initiator(action) {
                 Some("the initiator of an upload may list its parts and abort it".to_owned())
             } else {
-                settings.and_then(|settings| self.acl_grant(bucket, settings, identity, action))
+                settings
+                    .and_then(|settings| self.find_acl_grant(bucket, settings, identity, action))
             };
             let applicable_policies = ApplicablePolicies {
                 resource_policy: parsed_policy
                     .as_ref()
-                    .and_then(|parsed_policy| parsed_policy.policy.as_ref()),
+                    .and_then(|parsed| parsed.policy.as_ref()),
                 restrict_public_buckets: parsed_policy
                     .as_ref()
-                    .is_some_and(|parsed_policy| parsed_policy.restrict_public_buckets),
-                is_bucket_owner: is_owner,
+                    .is_some_and(|parsed| parsed.restrict_public_buckets),
+                is_bucket_owner,
                 acl_allow_reason: allow_reason.as_deref(),
-                ..identity_policies(identity)
+                ..applicable_identity_policies(identity)
             };
             self.requester.evaluate_and_record(
                 &applicable_policies,
@@ -487,7 +487,7 @@ impl AccessRequest {
 
     /// Returns a description of the grant in the bucket's or the object's ACL that allows `action`,
     /// if there is one.
-    fn acl_grant(
+    fn find_acl_grant(
         &self,
         bucket: &Bucket,
         settings: &BucketSettings,
@@ -512,7 +512,11 @@ impl AccessRequest {
         )
     }
 
-    fn condition_context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
+    fn condition_context(
+        &self,
+        config: &Config,
+        identity: &Arc<Identity>,
+    ) -> Arc<ConditionContext> {
         let mut cached_context = self.details.cached_context.lock();
         if let Some((_, context)) = cached_context
             .as_ref()
@@ -543,7 +547,7 @@ impl AccessDetails {
         Self {
             actions: self.actions.clone(),
             main_action: self.main_action,
-            key: self.key.clone(),
+            object_key: self.object_key.clone(),
             resource: self.resource.clone(),
             extra_condition_keys: self.extra_condition_keys.clone(),
             ignored_condition_key_prefixes: self.ignored_condition_key_prefixes,
@@ -573,12 +577,12 @@ fn identity_policies_use_tags(config: &Config) -> bool {
             .diff(&config.identities.documents);
         Arc::new(TagPolicyCount(changed_documents.fold(
             previous_count.0,
-            |sum, (_, old_document, new_document)| {
-                sum + one_if_uses_tags(new_document) - one_if_uses_tags(old_document)
+            |count, (_, old_document, new_document)| {
+                count + one_if_uses_tags(new_document) - one_if_uses_tags(old_document)
             },
         )))
     };
-    config.derive(update_count).0 > 0
+    config.get_or_derive(update_count).0 > 0
 }
 
 impl Authorize for AccessRequest {
@@ -628,7 +632,7 @@ impl Authorize for AccessRequest {
 
     fn event_origin(&self) -> EventOrigin {
         let request_context = self.requester.request_context.as_ref();
-        let client_ip = request_context.and_then(|request_context| request_context.address);
+        let client_ip = request_context.and_then(|context| context.client_ip);
         let access_key = if self.requester.is_anonymous() {
             "anonymous"
         } else {
@@ -636,11 +640,11 @@ impl Authorize for AccessRequest {
         };
         EventOrigin {
             access_key: access_key.to_owned(),
-            address: client_ip
-                .map(|client_ip| client_ip.to_canonical().to_string())
+            client_ip: client_ip
+                .map(|ip| ip.to_canonical().to_string())
                 .unwrap_or_default(),
             request_id: request_context
-                .map(|request_context| request_context.request_id.to_string())
+                .map(|context| context.request_id.to_string())
                 .unwrap_or_default(),
             event_kind: self.event_kind,
         }

@@ -61,10 +61,10 @@ impl ParsedBucketPolicy {
     ) -> Option<Arc<Self>> {
         static PLANTED_BUG_STALE_POLICIES: Mutex<BTreeMap<BucketName, Arc<ParsedBucketPolicy>>> =
             Mutex::new(BTreeMap::new());
-        let text = settings.documents.get(POLICY_DOCUMENT)?;
+        let policy_text = settings.documents.get(POLICY_DOCUMENT)?;
         let parsed_policy = settings
             .parsed_cache
-            .get_or_init(|| Self::parse(text, settings));
+            .get_or_init(|| Self::parse(policy_text, settings));
         if is_planted(Bug::StalePolicy) {
             return Some(
                 PLANTED_BUG_STALE_POLICIES
@@ -77,7 +77,7 @@ impl ParsedBucketPolicy {
         Some(parsed_policy)
     }
 
-    fn parse(text: &str, settings: &BucketSettings) -> Self {
+    fn parse(policy_text: &str, settings: &BucketSettings) -> Self {
         let policy = StoredPolicy::from_settings(settings)
             .and_then(|stored_policy| stored_policy.parse().ok());
         Self {
@@ -85,7 +85,7 @@ impl ParsedBucketPolicy {
                 name: "the bucket's policy".to_owned(),
                 policy,
             }),
-            uses_object_tags: may_use_object_tags(text),
+            uses_object_tags: may_use_object_tags(policy_text),
             restrict_public_buckets: PublicAccessBlock::from_settings(settings)
                 .restrict_public_buckets,
         }

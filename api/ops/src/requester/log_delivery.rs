@@ -35,7 +35,7 @@ impl LogDeliveryDecision {
         let parsed_policy = ParsedBucketPolicy::for_bucket(&target_bucket.name, &settings);
         if parsed_policy
             .as_ref()
-            .is_some_and(|parsed_policy| parsed_policy.policy.is_none())
+            .is_some_and(|parsed| parsed.policy.is_none())
         {
             return Self::Denied;
         }
@@ -55,21 +55,24 @@ impl LogDeliveryDecision {
             resource: &resource,
             context: &context,
         };
-        let statements = matching_statements(
+        let matched_statements = matching_statements(
             parsed_policy
                 .as_ref()
-                .and_then(|parsed_policy| parsed_policy.policy.as_ref()),
+                .and_then(|parsed| parsed.policy.as_ref()),
             &request,
         );
-        let acl_grant = stored_acls::bucket_acl(target_bucket, &settings).allow_reason(
+        let acl_allow_reason = stored_acls::bucket_acl(target_bucket, &settings).allow_reason(
             AclResource::Bucket,
             (&principal, None),
             PUT_OBJECT,
             true,
         );
-        if statements.iter().any(|statement| !statement.is_allow) {
+        if matched_statements
+            .iter()
+            .any(|statement| !statement.is_allow)
+        {
             Self::Denied
-        } else if acl_grant.is_some() || !statements.is_empty() {
+        } else if acl_allow_reason.is_some() || !matched_statements.is_empty() {
             Self::Granted
         } else {
             Self::Unspecified

@@ -6,7 +6,7 @@
 //! or tags are absent.
 
 use super::bucket_policies::ParsedBucketPolicy;
-use super::{ActionOnResource, Requester, identity_policies};
+use super::{ActionOnResource, Requester, applicable_identity_policies};
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS, PUT_OBJECT};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tenfour_types::Attributes;
 
 const ARN_PREFIX: &str = "arn:aws:s3:::";
 /// Maximum number of candidate key prefixes that `granted_prefixes` examines in one bucket.
-const PREFIXES_MAX: usize = 200;
+const CANDIDATE_PREFIXES_MAX: usize = 200;
 
 /// The web console shows a key prefix as a folder if any of these actions is allowed on it.
 const BROWSING_ACTIONS: [&str; 3] = [LIST_BUCKET, GET_OBJECT, PUT_OBJECT];
@@ -56,7 +56,7 @@ const BUCKET_ACTIONS: [&str; 21] = [
 ];
 
 /// Probes one requester's permissions under one cluster configuration.
-pub struct Probe<'a> {
+pub struct PermissionProbe<'a> {
     config: &'a Config,
     requester: Requester,
     identity: Arc<Identity>,
@@ -65,7 +65,7 @@ pub struct Probe<'a> {
     identity_resource_prefixes: Vec<String>,
 }
 
-impl<'a> Probe<'a> {
+impl<'a> PermissionProbe<'a> {
     /// `identity` must be the result of `requester.identity(config)`.
     pub fn new(config: &'a Config, requester: &Requester, identity: Arc<Identity>) -> Self {
         let is_tls = requester
@@ -131,7 +131,11 @@ impl<'a> Probe<'a> {
                 .any(|resource| {
                     let requester = self.requester.unaudited();
                     requester
-                        .authorize(self.config, action, &format!("{ARN_PREFIX}{resource}"))
+                        .authorize_account_action(
+                            self.config,
+                            action,
+                            &format!("{ARN_PREFIX}{resource}"),
+                        )
                         .is_ok()
                 })
         };
@@ -190,13 +194,13 @@ impl<'a> Probe<'a> {
     /// Returns the prefixes below `parent_prefix` where the requester gains a list, read or write
     /// permission, such as a user's home directory. A prefix nested inside another result is left
     /// out.
-    pub fn granted_prefixes(&self, bucket: &Bucket, parent_prefix: &str) -> Vec<String> {
+    pub fn prefixes_with_extra_access(&self, bucket: &Bucket, parent_prefix: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
         let parsed_policy =
             settings.and_then(|settings| ParsedBucketPolicy::for_bucket(&bucket.name, settings));
         let bucket_policy = parsed_policy
             .as_ref()
-            .and_then(|parsed_policy| parsed_policy.policy.as_ref());
+            .and_then(|parsed| parsed.policy.as_ref());
         let bucket_policy_prefixes = bucket_policy
             .map(|policy| self.resource_prefixes_in(policy))
             .unwrap_or_default();
@@ -205,19 +209,19 @@ impl<'a> Probe<'a> {
             .iter()
             .chain(&bucket_policy_prefixes))
         .filter_map(|resource| {
-            let key = resource
+            let key_prefix = resource
                 .strip_prefix(bucket.name.as_str())?
                 .strip_prefix('/')?;
-            key.get(..=key.rfind('/')?)
+            key_prefix.get(..=key_prefix.rfind('/')?)
         })
         .filter(|prefix| prefix.len() > parent_prefix.len() && prefix.starts_with(parent_prefix))
         .collect();
-        let mut granted_prefixes: Vec<String> = Vec::new();
+        let mut found_prefixes: Vec<String> = Vec::new();
         if candidate_prefixes.is_empty() {
-            return granted_prefixes;
+            return found_prefixes;
         }
         let parent_permissions = self.browsing_permissions(bucket, parent_prefix);
-        for prefix in candidate_prefixes.into_iter().take(PREFIXES_MAX) {
+        for prefix in candidate_prefixes.into_iter().take(CANDIDATE_PREFIXES_MAX) {
             // Do not reveal a prefix that gives this requester no extra permission: the bucket
             // policy may name it in a statement about another user.
             let adds_permission = || {
@@ -228,15 +232,15 @@ impl<'a> Probe<'a> {
                 permissions
                     .any(|(is_allowed, is_allowed_in_parent)| is_allowed && !is_allowed_in_parent)
             };
-            if !granted_prefixes
+            if !found_prefixes
                 .last()
                 .is_some_and(|outer_prefix| prefix.starts_with(outer_prefix))
                 && adds_permission()
             {
-                granted_prefixes.push(prefix.to_owned());
+                found_prefixes.push(prefix.to_owned());
             }
         }
-        granted_prefixes
+        found_prefixes
     }
 
     /// Whether the requester may list, read or write anywhere in the bucket. Access that anonymous
@@ -245,7 +249,7 @@ impl<'a> Probe<'a> {
         let permissions_and_prefixes = |probe: &Self| {
             (
                 probe.browsing_permissions(bucket, ""),
-                probe.granted_prefixes(bucket, ""),
+                probe.prefixes_with_extra_access(bucket, ""),
             )
         };
         let requester_access = permissions_and_prefixes(self);
@@ -266,8 +270,8 @@ impl<'a> Probe<'a> {
     /// Whether the requester may list the bucket even if the bucket's policy and ACL are ignored.
     fn may_list_without_bucket_grants(&self, bucket: &Bucket) -> bool {
         let policies = ApplicablePolicies {
-            is_bucket_owner: self.identity.owner.as_ref() == Some(&bucket.owner),
-            ..identity_policies(&self.identity)
+            is_bucket_owner: self.identity.canonical_id.as_ref() == Some(&bucket.owner),
+            ..applicable_identity_policies(&self.identity)
         };
         let action_on_resource = ActionOnResource {
             action: LIST_BUCKET,

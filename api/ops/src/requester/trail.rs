@@ -12,14 +12,14 @@ pub struct Verdict {
     /// The action, such as `s3:GetObject`.
     pub action: String,
     /// The resource ARN, such as `arn:aws:s3:::bucket/key`.
-    pub resource: String,
+    pub resource_arn: String,
     /// Whether the action is allowed, and why.
     pub decision: Decision,
 }
 
 /// The audit log entry for one resource of a request.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct AuditEntry {
     /// The first denial. If nothing was denied, the verdict on the operation's main action, which
     /// is evaluated first.
     pub verdict: Verdict,
@@ -27,7 +27,7 @@ pub struct Entry {
     pub version_id: Option<String>,
     /// The S3 error code, if the operation failed for this resource alone, as in a multi-object
     /// delete.
-    pub error: Option<String>,
+    pub error_code: Option<String>,
     /// The arguments of an admin command, without secrets.
     pub admin_arguments: Option<String>,
 }
@@ -57,7 +57,7 @@ impl AuditTrail {
         verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
         let has_same_action_and_resource = |recorded_verdict: &&mut Verdict| {
             recorded_verdict.action == verdict.action
-                && recorded_verdict.resource == verdict.resource
+                && recorded_verdict.resource_arn == verdict.resource_arn
         };
         match verdicts.iter_mut().find(has_same_action_and_resource) {
             Some(recorded_verdict) => *recorded_verdict = verdict,
@@ -66,7 +66,12 @@ impl AuditTrail {
     }
 
     /// Whether this decision is already recorded, so that `record_verdict` would change nothing.
-    pub(super) fn contains(&self, action: &str, resource: &str, decision: &Decision) -> bool {
+    pub(super) fn contains_decision(
+        &self,
+        action: &str,
+        resource: &str,
+        decision: &Decision,
+    ) -> bool {
         let verdicts = &self.0.lock().verdicts;
         verdicts
             .iter()
@@ -74,7 +79,7 @@ impl AuditTrail {
             && verdicts.iter().any(|recorded_verdict| {
                 recorded_verdict.decision == *decision
                     && recorded_verdict.action == action
-                    && recorded_verdict.resource == resource
+                    && recorded_verdict.resource_arn == resource
             })
     }
 
@@ -101,7 +106,7 @@ impl AuditTrail {
     }
 
     /// Returns the first of [`AuditTrail::entries`].
-    pub fn first_entry(&self) -> Option<Entry> {
+    pub fn first_entry(&self) -> Option<AuditEntry> {
         let state = self.0.lock();
         state.to_entry().or_else(|| {
             state
@@ -129,7 +134,7 @@ impl AuditTrail {
 
     /// Returns one entry for each resource that has a verdict, starting with the request's main
     /// resource.
-    pub fn entries(&self) -> Vec<Entry> {
+    pub fn entries(&self) -> Vec<AuditEntry> {
         let state = self.0.lock();
         state
             .to_entry()
@@ -152,12 +157,12 @@ impl TrailState {
         (!self.verdicts.is_empty()).then_some(denial_position.unwrap_or(0))
     }
 
-    fn to_entry(&self) -> Option<Entry> {
+    fn to_entry(&self) -> Option<AuditEntry> {
         let verdict = self.verdicts[self.reported_verdict_position()?].clone();
-        Some(Entry {
+        Some(AuditEntry {
             verdict,
             version_id: self.version_id.clone(),
-            error: self.error_code.clone(),
+            error_code: self.error_code.clone(),
             admin_arguments: self.admin_arguments.clone(),
         })
     }

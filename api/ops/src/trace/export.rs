@@ -61,8 +61,8 @@ struct TracerState {
     config: TracingConfig,
     queued_spans: Mutex<Vec<Value>>,
     batch_ready: Notify,
-    exported_spans: AtomicU64,
-    dropped_spans: AtomicU64,
+    exported_span_count: AtomicU64,
+    dropped_span_count: AtomicU64,
 }
 
 impl Tracer {
@@ -77,22 +77,24 @@ impl Tracer {
         let url = format!("{}/v1/traces", config.endpoint.trim_end_matches('/'));
         let collector = Webhook::new(&url, None)
             .map_err(|_| TracingError::InvalidEndpoint(config.endpoint.clone()))?;
-        let shared = Arc::new(TracerState {
+        let tracer_state = Arc::new(TracerState {
             config,
             queued_spans: Mutex::default(),
             batch_ready: Notify::new(),
-            exported_spans: AtomicU64::new(0),
-            dropped_spans: AtomicU64::new(0),
+            exported_span_count: AtomicU64::new(0),
+            dropped_span_count: AtomicU64::new(0),
         });
-        let weak_state = Arc::downgrade(&shared);
+        let weak_state = Arc::downgrade(&tracer_state);
         tokio::spawn(async move {
             let mut last_warning_at = None;
             while let Some(state) = weak_state.upgrade() {
                 let _ = timeout(EXPORT_INTERVAL, state.batch_ready.notified()).await;
-                state.export_queued(&collector, &mut last_warning_at).await;
+                state
+                    .export_queued_spans(&collector, &mut last_warning_at)
+                    .await;
             }
         });
-        Ok(Self(Some(shared)))
+        Ok(Self(Some(tracer_state)))
     }
 
     /// Starts a trace if the request is sampled. `get_parent` returns the client's trace context.
@@ -116,7 +118,7 @@ impl Tracer {
         let mut queued_spans = state.queued_spans.lock();
         if queued_spans.len() + spans.len() > QUEUED_SPANS_MAX {
             state
-                .dropped_spans
+                .dropped_span_count
                 .fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
@@ -130,8 +132,8 @@ impl Tracer {
     pub fn metrics(&self) -> Vec<(String, u64)> {
         let read_counters = |state: &Arc<TracerState>| {
             [
-                ("trace_spans", &state.exported_spans),
-                ("trace_spans_dropped", &state.dropped_spans),
+                ("trace_spans", &state.exported_span_count),
+                ("trace_spans_dropped", &state.dropped_span_count),
             ]
             .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
         };
@@ -140,7 +142,11 @@ impl Tracer {
 }
 
 impl TracerState {
-    async fn export_queued(&self, collector: &Webhook, last_warning_at: &mut Option<Instant>) {
+    async fn export_queued_spans(
+        &self,
+        collector: &Webhook,
+        last_warning_at: &mut Option<Instant>,
+    ) {
         loop {
             let batch: Vec<Value> = {
                 let mut queued_spans = self.queued_spans.lock();
@@ -154,14 +160,14 @@ impl TracerState {
             let result = timeout(EXPORT_TIMEOUT.scaled(), collector.send(request_body)).await;
             let reason = match result {
                 Ok(Ok(())) => {
-                    self.exported_spans
+                    self.exported_span_count
                         .fetch_add(batch.len() as u64, Ordering::Relaxed);
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            self.dropped_spans
+            self.dropped_span_count
                 .fetch_add(batch.len() as u64, Ordering::Relaxed);
             if last_warning_at.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
                 *last_warning_at = Some(Instant::now());
@@ -190,7 +196,7 @@ mod tests {
 
     #[tokio::test]
     async fn sampling_follows_parent_or_sample_rate() {
-        let parent = |is_sampled| {
+        let make_parent = |is_sampled| {
             Some(TraceParent {
                 trace_id: 1,
                 span_id: 2,
@@ -201,12 +207,12 @@ mod tests {
         assert!(
             never_sampling_tracer.start_trace(|| None).is_none()
                 && never_sampling_tracer
-                    .start_trace(|| parent(false))
+                    .start_trace(|| make_parent(false))
                     .is_none()
         );
         assert_eq!(
             never_sampling_tracer
-                .start_trace(|| parent(true))
+                .start_trace(|| make_parent(true))
                 .map(|trace| trace.id),
             Some(1)
         );
@@ -214,10 +220,14 @@ mod tests {
         assert!(
             always_sampling_tracer.start_trace(|| None).is_some()
                 && always_sampling_tracer
-                    .start_trace(|| parent(false))
+                    .start_trace(|| make_parent(false))
                     .is_none()
         );
-        assert!(Tracer::default().start_trace(|| parent(true)).is_none());
+        assert!(
+            Tracer::default()
+                .start_trace(|| make_parent(true))
+                .is_none()
+        );
     }
 
     #[tokio::test]
@@ -231,17 +241,19 @@ mod tests {
             config: make_config(&url, 1.0),
             queued_spans: Mutex::default(),
             batch_ready: Notify::new(),
-            exported_spans: AtomicU64::new(0),
-            dropped_spans: AtomicU64::new(5),
+            exported_span_count: AtomicU64::new(0),
+            dropped_span_count: AtomicU64::new(5),
         };
         let (mut last_warning_at, mut warning_times) = (None, Vec::new());
         for _ in 0..2 {
             state.queued_spans.lock().push(Value::Null);
-            state.export_queued(&collector, &mut last_warning_at).await;
+            state
+                .export_queued_spans(&collector, &mut last_warning_at)
+                .await;
             warning_times.push(last_warning_at.unwrap());
         }
         assert_eq!(warning_times[0], warning_times[1]);
-        assert_eq!(state.dropped_spans.load(Ordering::Relaxed), 7);
+        assert_eq!(state.dropped_span_count.load(Ordering::Relaxed), 7);
     }
 
     #[tokio::test]

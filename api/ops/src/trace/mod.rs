@@ -58,11 +58,11 @@ struct ChildSpan {
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLocation {
     /// `None` if the disk is not in the cluster map.
-    pub node: Option<NodeId>,
+    pub node_id: Option<NodeId>,
     /// The disk that the request was sent to.
-    pub disk: DiskId,
+    pub disk_id: DiskId,
     /// The shard's position in its stripe.
-    pub index: ShardIndex,
+    pub shard_index: ShardIndex,
 }
 
 impl Trace {
@@ -154,17 +154,17 @@ mod tests {
         with_span("untraced", async {}).await;
         assert!(current().is_none());
         let trace = Trace::new(None);
-        let work = async {
+        let traced_request = async {
             with_span("first", async {}).await;
             let describe_shard = || {
-                let index = ShardIndex::all()
+                let shard_index = ShardIndex::all()
                     .next()
                     .expect("a stripe has at least one shard");
                 (
                     ShardLocation {
-                        node: Some(NodeId(7)),
-                        disk: DiskId(70),
-                        index,
+                        node_id: Some(NodeId(7)),
+                        disk_id: DiskId(70),
+                        shard_index,
                     },
                     Some("late".to_owned()),
                 )
@@ -174,7 +174,7 @@ mod tests {
             });
             tokio::spawn(scoped_task).await.unwrap();
         };
-        scope(Some(trace.clone()), work).await;
+        scope(Some(trace.clone()), traced_request).await;
         sync_scope(Some(&trace), || assert!(current().is_some()));
         let child_spans = trace.child_spans.lock();
         assert_eq!(
@@ -185,7 +185,7 @@ mod tests {
             ["first", "second"]
         );
         assert_eq!(
-            child_spans[1].shard.map(|shard| shard.disk),
+            child_spans[1].shard.map(|shard| shard.disk_id),
             Some(DiskId(70))
         );
     }

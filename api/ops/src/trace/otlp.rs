@@ -17,7 +17,7 @@ const PATH_BYTES_MAX: usize = 1000;
 /// The result of a traced request.
 pub struct FinishedRequest {
     /// The S3 operation, which names the root span.
-    pub operation: String,
+    pub operation_name: String,
     /// The ID that the client received in `x-amz-request-id`.
     pub request_id: String,
     pub method: String,
@@ -56,10 +56,10 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
             "endTimeUnixNano": (start_nanos + duration.as_nanos()).to_string(),
         })
     };
-    let root_ids = (trace.root_span_id, trace.parent_span_id);
+    let root_and_parent_ids = (trace.root_span_id, trace.parent_span_id);
     let mut root_span = encode_span(
-        root_ids,
-        &finished_request.operation,
+        root_and_parent_ids,
+        &finished_request.operation_name,
         SPAN_KIND_SERVER,
         Duration::ZERO,
         finished_request.duration,
@@ -84,8 +84,8 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
         };
         root_span["status"] = json!({"code": STATUS_CODE_ERROR, "message": reason});
     }
-    let children = trace.child_spans.lock();
-    let encoded_child_spans = children.iter().map(|child_span| {
+    let child_spans = trace.child_spans.lock();
+    let encoded_child_spans = child_spans.iter().map(|child_span| {
         let ChildSpan {
             name,
             started_at,
@@ -108,11 +108,11 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
         );
         if let Some(shard) = shard {
             let node_attribute = shard
-                .node
-                .map(|node| int_attribute("tenfour.node", node.0.into()));
+                .node_id
+                .map(|node_id| int_attribute("tenfour.node", node_id.0.into()));
             let disk_attributes = [
-                int_attribute("tenfour.disk", shard.disk.0.into()),
-                int_attribute("tenfour.shard", shard.index.get() as u64),
+                int_attribute("tenfour.disk", shard.disk_id.0.into()),
+                int_attribute("tenfour.shard", shard.shard_index.get() as u64),
             ];
             child_json["attributes"] = node_attribute.into_iter().chain(disk_attributes).collect();
         }
@@ -155,9 +155,9 @@ mod tests {
             is_sampled: true,
         }));
         let shard = ShardLocation {
-            node: Some(NodeId(7)),
-            disk: DiskId(70),
-            index: ShardIndex::all().last().unwrap(),
+            node_id: Some(NodeId(7)),
+            disk_id: DiskId(70),
+            shard_index: ShardIndex::all().last().unwrap(),
         };
         trace.add_child_span(ChildSpan {
             name: "store shard",
@@ -167,7 +167,7 @@ mod tests {
             error: Some("the write was abandoned".to_owned()),
         });
         let finished_request = FinishedRequest {
-            operation: "PutObject".to_owned(),
+            operation_name: "PutObject".to_owned(),
             request_id: "00AB".to_owned(),
             method: "PUT".to_owned(),
             path: "/b/k\"".to_owned(),

@@ -19,14 +19,15 @@ impl TraceParent {
     /// format may append further fields.
     pub fn parse(header_value: &[u8]) -> Option<Self> {
         let header_value = str::from_utf8(header_value).ok()?;
-        let mut parts = header_value.split('-');
+        let mut fields = header_value.split('-');
         let mut next_hex_field = |digit_count: usize| {
-            let part = parts.next().filter(|part| part.len() == digit_count)?;
+            let field = fields.next().filter(|part| part.len() == digit_count)?;
             let is_lowercase_hex_digit =
                 |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-            part.bytes()
+            field
+                .bytes()
                 .all(is_lowercase_hex_digit)
-                .then(|| u128::from_str_radix(part, 16).ok())
+                .then(|| u128::from_str_radix(field, 16).ok())
                 .flatten()
         };
         let (version, trace_id, span_id, flags) = (
@@ -38,7 +39,7 @@ impl TraceParent {
         let is_valid = version != 0xff
             && trace_id != 0
             && span_id != 0
-            && (version > 0 || parts.next().is_none());
+            && (version > 0 || fields.next().is_none());
         is_valid.then_some(Self {
             trace_id,
             span_id: span_id as u64,

@@ -29,7 +29,7 @@ static ZEROS: [u8; 64 << 10] = [0; _];
 impl SessionContext {
     pub(crate) async fn get_many(
         &self,
-        access_request: &AccessRequest,
+        batch_access: &AccessRequest,
         version_selector: VersionSelector<'_>,
         item_count: u32,
         destination: Option<Remote>,
@@ -43,7 +43,7 @@ impl SessionContext {
         let items = self
             .receive_items(batch_state, item_count, extract_items)
             .await?;
-        let (mut item_state, reads) = self.prepare_reads(access_request, batch_state, &items)?;
+        let (mut item_state, reads) = self.prepare_reads(batch_access, batch_state, &items)?;
         let backend = &*self.server.backend;
         let mut open_results =
             batch::open_many(backend, &reads, batch_state.customer_key.as_ref()).await;
@@ -53,15 +53,24 @@ impl SessionContext {
         let (mut open_results, mut item_index, mut destination_offset) =
             (open_results.into_iter(), 0, 0);
         while item_index < reads.len() {
-            let window = batch::prefetch_next_window(backend, &mut open_results).await;
-            let window_bytes: u64 = window.iter().flatten().map(range_bytes).sum();
+            let prefetched_objects = batch::prefetch_next_window(backend, &mut open_results).await;
+            let prefetched_bytes: u64 = prefetched_objects
+                .iter()
+                .flatten()
+                .map(requested_bytes)
+                .sum();
             // The objects fit in the destination, whose length is a `u32`.
-            let window_destination = destination
-                .and_then(|remote| remote.subrange(destination_offset as u32, window_bytes as u32));
-            let mut writer =
-                ClientMemoryWriter::new(self, window_destination, window_bytes, Digester::Crc64(0));
-            let mut results = Vec::with_capacity(window.len());
-            for open_result in window {
+            let prefetched_destination = destination.and_then(|remote| {
+                remote.subrange(destination_offset as u32, prefetched_bytes as u32)
+            });
+            let mut writer = ClientMemoryWriter::new(
+                self,
+                prefetched_destination,
+                prefetched_bytes,
+                Digester::Crc64(0),
+            );
+            let mut item_results = Vec::with_capacity(prefetched_objects.len());
+            for open_result in prefetched_objects {
                 let read = reads[item_index].as_ref();
                 let requester = read.ok().map(|read| read.access_request.requester());
                 let request_context = requester.and_then(Requester::request_context);
@@ -71,11 +80,11 @@ impl SessionContext {
                     request_context,
                 );
                 let (offset_or_size, result) = match (open_result, read) {
-                    (Ok(open_result), Ok(read)) => {
+                    (Ok(object), Ok(read)) => {
                         let object_offset = destination_offset;
-                        destination_offset += range_bytes(&open_result);
-                        batch_state.transports = open_result.transports;
-                        let result = self.write_object(&mut writer, read, open_result).await;
+                        destination_offset += requested_bytes(&object);
+                        batch_state.transports = object.transports;
+                        let result = self.write_object(&mut writer, read, object).await;
                         // The client may already have received some of the object's data, so audit
                         // the read before failing the batch.
                         let result = result.inspect_err(|error| {
@@ -87,14 +96,14 @@ impl SessionContext {
                     (_, Err(error)) => (0, Err(error.clone())),
                 };
                 self.finish_item(&item_state, &result);
-                results.push(ItemResult {
+                item_results.push(ItemResult {
                     offset_or_size,
                     result: result.map_err(Refusal::from),
                 });
                 item_index += 1;
             }
             writer.flush().await?;
-            self.send_results(batch_state.id, results).await?;
+            self.send_results(batch_state.id, item_results).await?;
         }
         Ok(Response::BatchDone)
     }
@@ -118,17 +127,18 @@ impl SessionContext {
         };
         let (item_state, access) =
             self.start_item((batch_access, batch_state), 0, &template_request);
-        let (version, headers) = (VersionSelector::None, Headers::default());
-        let access = access_request_for_operation(&access?, "GetObject", None, version, &headers);
+        let (version_selector, headers) = (VersionSelector::None, Headers::default());
+        let access =
+            access_request_for_operation(&access?, "GetObject", None, version_selector, &headers);
         let access = with_customer_key_conditions(access, batch_state.customer_key.as_ref());
         let to_read = |item: &ReadItem| -> Result<BatchRead, Rejection> {
-            let read = Read {
+            let read_options = Read {
                 range: item.range,
                 ..Read::default()
             };
             Ok(BatchRead {
                 key: object_key(&item.key)?,
-                range: build_read_request(read, version, None)?.range,
+                range: build_read_request(read_options, version_selector, None)?.range,
                 access_request: access.with_separate_audit_entry(None).for_key(&item.key),
             })
         };
@@ -145,7 +155,7 @@ impl SessionContext {
         mut object: OpenObject,
     ) -> Result<Result<Response, Rejection>, Rejection> {
         writer.digester = Digester::for_read(&object, self.accepts_crc64);
-        let mut remaining_bytes = range_bytes(&object);
+        let mut remaining_bytes = requested_bytes(&object);
         while remaining_bytes > 0 {
             let error = match object.body.next().await {
                 Some(Ok(data)) if data.len() as u64 <= remaining_bytes => {
@@ -154,7 +164,9 @@ impl SessionContext {
                     continue;
                 }
                 Some(Err(error)) => error,
-                _ => ReadError::Unavailable("the object's data has the wrong length".to_owned()),
+                _ => ReadError::ShardsUnavailable(
+                    "the object's data has the wrong length".to_owned(),
+                ),
             };
             // Pad with zeros, so that the following objects keep their offsets.
             while remaining_bytes > 0 {
@@ -166,7 +178,7 @@ impl SessionContext {
         }
         let (range, part_count) = (object.range, object.part_count);
         let metadata = ObjectMetadata::from_open_object(object)
-            .filter_for_requester(&read.access_request, &self.server.backend.config());
+            .redact_for_requester(&read.access_request, &self.server.backend.config());
         Ok(Ok(Response::Read {
             object: to_object_info(
                 &metadata,
@@ -178,7 +190,7 @@ impl SessionContext {
     }
 }
 
-fn range_bytes(object: &OpenObject) -> u64 {
+fn requested_bytes(object: &OpenObject) -> u64 {
     object.range.1 - object.range.0
 }
 
@@ -186,7 +198,7 @@ fn range_bytes(object: &OpenObject) -> u64 {
 /// size of each such object, and 0 for the others.
 fn reject_overflowing_objects(open_results: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
     let reject_if_too_large = |result: &mut OpenResult| {
-        let object_bytes = result.as_ref().map_or(0, range_bytes);
+        let object_bytes = result.as_ref().map_or(0, requested_bytes);
         if object_bytes <= free_bytes {
             free_bytes -= object_bytes;
             return 0;

@@ -43,23 +43,23 @@ impl SessionContext {
             let message = "A batch request cannot select a version: it always applies to the current version of each object.";
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let permits = &self.user_connection.request_permits;
-        permits
+        let request_permits = &self.user_connection.request_permits;
+        request_permits
             .try_acquire_many(item_count / ITEMS_PER_PERMIT)
             .map_err(|_| slow_down())
     }
 
     async fn receive_items<T>(
         &self,
-        state: &mut RequestState,
+        batch_state: &mut RequestState,
         item_count: u32,
         extract_items: fn(FollowUp) -> Option<Vec<T>>,
     ) -> Result<Vec<T>, Rejection> {
         // All messages with items share one deadline, so that a client cannot keep a batch open by
         // sending its items slowly.
-        let (mut items, deadline) = (Vec::new(), self.client_deadline());
+        let (mut items, deadline) = (Vec::new(), self.follow_up_deadline());
         while items.len() < item_count as usize {
-            let follow_up = next_follow_up(state, deadline).await?;
+            let follow_up = next_follow_up(batch_state, deadline).await?;
             items.extend(extract_items(follow_up).ok_or(SourceError::Truncated)?);
         }
         if items.len() > item_count as usize {
@@ -69,7 +69,7 @@ impl SessionContext {
         Ok(items)
     }
 
-    fn client_deadline(&self) -> Instant {
+    fn follow_up_deadline(&self) -> Instant {
         Instant::now() + self.server.idle_timeout.scaled()
     }
 
@@ -96,10 +96,10 @@ impl SessionContext {
         request_id: u32,
         results: Vec<ItemResult>,
     ) -> Result<(), Rejection> {
-        for results in split_into_messages(results) {
+        for message_results in split_into_messages(results) {
             let message = ToClient::ItemResults {
-                id: request_id,
-                results,
+                request_id,
+                results: message_results,
             };
             let send_result = self.sender.send(&message).await;
             send_result.map_err(connection_lost_error)?;
@@ -115,10 +115,13 @@ fn truncate_oversized_key(key: &str) -> &str {
 }
 
 async fn next_follow_up(
-    state: &mut RequestState,
+    batch_state: &mut RequestState,
     deadline: Instant,
 ) -> Result<FollowUp, SourceError> {
-    let follow_ups = state.follow_ups.as_mut().ok_or(SourceError::Truncated)?;
+    let follow_ups = batch_state
+        .follow_ups
+        .as_mut()
+        .ok_or(SourceError::Truncated)?;
     let follow_up = timeout_at(deadline, follow_ups.recv()).await;
     follow_up
         .map_err(|_| SourceError::TimedOut)?

@@ -17,7 +17,7 @@ use tenfour_types::native::{Operation, Range, Read, Refusal, Request, Response, 
 impl SessionContext {
     pub(crate) async fn open_many(
         &self,
-        access_request: &AccessRequest,
+        batch_access: &AccessRequest,
         item_count: u32,
         batch_state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -36,40 +36,40 @@ impl SessionContext {
         let (mut item_states, mut reads) = (Vec::new(), Vec::new());
         for (item_index, item) in items.into_iter().enumerate() {
             let (item_state, read) =
-                self.prepare_open((access_request, batch_state), item_index, item);
+                self.prepare_open((batch_access, batch_state), item_index, item);
             item_states.push(item_state);
             reads.push(read);
         }
         let backend = &*self.server.backend;
         let open_results =
             batch::open_many(backend, &reads, batch_state.customer_key.as_ref()).await;
-        let mut results = Vec::with_capacity(reads.len());
+        let mut item_results = Vec::with_capacity(reads.len());
         for ((open_result, read), item_state) in
             open_results.into_iter().zip(reads).zip(item_states)
         {
-            let result = open_result.and_then(|open_result| {
+            let result = open_result.and_then(|object| {
                 // The bucket is being imported from another S3 store, and this object has not been
                 // copied yet. Opening a handle would have to copy it first, which could delay the
                 // batch for minutes. Return `SlowDown`, so that the client retries the item as a
                 // separate request.
-                if open_result.is_from_import_source() {
+                if object.is_from_import_source() {
                     return Err(slow_down());
                 }
                 let read = read?;
                 self.add_handle(
                     &read.access_request,
                     read.key,
-                    open_result,
+                    object,
                     batch_state.started_at,
                 )
             });
             self.finish_item(&item_state, &result);
-            results.push(ItemResult {
+            item_results.push(ItemResult {
                 offset_or_size: 0,
                 result: result.map_err(Refusal::from),
             });
         }
-        self.send_results(batch_state.id, results).await?;
+        self.send_results(batch_state.id, item_results).await?;
         Ok(Response::BatchDone)
     }
 
@@ -88,9 +88,15 @@ impl SessionContext {
         let (item_state, access) =
             self.start_item((batch_access, batch_state), item_index, &request);
         let read = access.and_then(|access| {
-            let (key, version, headers) = (&request.key, VersionSelector::None, Headers::default());
-            let access =
-                access_request_for_operation(&access, "GetObject", Some(key), version, &headers);
+            let (key, version_selector, headers) =
+                (&request.key, VersionSelector::None, Headers::default());
+            let access = access_request_for_operation(
+                &access,
+                "GetObject",
+                Some(key),
+                version_selector,
+                &headers,
+            );
             Ok(BatchRead {
                 access_request: with_customer_key_conditions(
                     access,

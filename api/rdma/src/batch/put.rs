@@ -22,7 +22,7 @@ use tenfour_types::native::{
 impl SessionContext {
     pub(crate) async fn put_many(
         &self,
-        access_request: &AccessRequest,
+        batch_access: &AccessRequest,
         version_selector: VersionSelector<'_>,
         item_count: u32,
         batch_state: &mut RequestState,
@@ -57,24 +57,24 @@ impl SessionContext {
             let end = offset + item.content.size as usize;
             let body = bodies.slice(offset..end);
             put_futures.push(Box::pin(self.put_item(
-                (access_request, batch_state),
+                (batch_access, batch_state),
                 item_index,
                 item,
                 body,
             )));
             offset = end;
         }
-        let mut results = Vec::with_capacity(put_futures.len());
+        let mut item_results = Vec::with_capacity(put_futures.len());
         for (item_state, result) in join_all(put_futures).await {
             if result.is_ok() {
                 batch_state.transports = item_state.transports;
             }
-            results.push(ItemResult {
+            item_results.push(ItemResult {
                 offset_or_size: 0,
                 result: result.map_err(Refusal::from),
             });
         }
-        let send_result = self.send_results(batch_state.id, results).await;
+        let send_result = self.send_results(batch_state.id, item_results).await;
         send_result.map_err(|error| error.with_retry(Retry::OutcomeUnknown))?;
         Ok(Response::BatchDone)
     }
@@ -84,7 +84,7 @@ impl SessionContext {
     async fn receive_bodies(
         &self,
         total_bytes: usize,
-        state: &mut RequestState,
+        batch_state: &mut RequestState,
     ) -> Result<(Frozen, MemoryPermit), Rejection> {
         let allocation = self.allocator.lease(total_bytes.max(1)).await;
         let (mut buffer, permit) = allocation.map_err(|_| slow_down())?;
@@ -98,13 +98,13 @@ impl SessionContext {
         let grant = connection.grant_write(buffer, 0..total_bytes, GRANT_TTL.scaled());
         let grant = grant.map_err(|_| slow_down())?;
         let message = ToClient::WriteHere {
-            id: state.id,
+            request_id: batch_state.id,
             chunk_number: 0,
             remote: grant.remote(),
         };
         let send_result = self.sender.send(&message).await;
         send_result.map_err(connection_lost_error)?;
-        match next_follow_up(state, self.client_deadline()).await? {
+        match next_follow_up(batch_state, self.follow_up_deadline()).await? {
             FollowUp::ChunkWritten(0) => Ok((grant.seal().await.into_buffer().freeze(), permit)),
             _ => Err(SourceError::Truncated.into()),
         }
@@ -133,11 +133,11 @@ impl SessionContext {
         let result = match access {
             Ok(access) => {
                 let key_and_version = (request.key.as_str(), VersionSelector::None);
-                let options = (item.headers, item.precondition);
+                let headers_and_precondition = (item.headers, item.precondition);
                 self.put(
                     &access,
                     key_and_version,
-                    options,
+                    headers_and_precondition,
                     item.content,
                     &mut item_state,
                 )

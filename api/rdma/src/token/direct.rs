@@ -2,7 +2,7 @@
 //! the client's memory. The request's RDMA descriptor must name a dynamically connected (DC)
 //! target, which any node can reach without setting up a connection.
 
-use super::outgoing::DeliverError;
+use super::outgoing::WriteToClientError;
 use crate::direct::{byte_range, for_each_stripe, undelivered_chunk_ranges};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -22,7 +22,7 @@ type PortAddress = (Option<[u8; 16]>, u16);
 pub(super) struct PortWindows(Mutex<HashMap<PortAddress, Weak<Semaphore>>>);
 
 impl PortWindows {
-    pub(super) fn get(&self, dc_memory: &DcMemory, window_bytes: u32) -> Arc<Semaphore> {
+    pub(super) fn get_or_create(&self, dc_memory: &DcMemory, window_bytes: u32) -> Arc<Semaphore> {
         let mut windows = self.0.lock();
         let port = (dc_memory.gid, dc_memory.lid);
         windows
@@ -48,9 +48,9 @@ pub(super) async fn read_to_dc_target<F>(
     dc_memory: DcMemory,
     window_permits: &Semaphore,
     write_range: impl Fn(Box<dyn BodyStream>, u64, u64) -> F,
-) -> Result<(), DeliverError>
+) -> Result<(), WriteToClientError>
 where
-    F: Future<Output = Result<(), DeliverError>>,
+    F: Future<Output = Result<(), WriteToClientError>>,
 {
     let (write_range, are_nodes_unreachable) = (&write_range, &AtomicBool::new(false));
     let transfer_stripe = |stripe: Box<dyn DirectStripe>| async move {
@@ -70,9 +70,9 @@ where
         for undelivered_indexes in undelivered_chunk_ranges(&digests) {
             let range = byte_range(&stripe.chunks()[undelivered_indexes]);
             let (offset, range_len) = (range.start, range.end - range.start);
-            write_range(stripe.read(range), offset, range_len).await?;
+            write_range(stripe.read_through_gateway(range), offset, range_len).await?;
         }
-        Ok::<(), DeliverError>(())
+        Ok::<(), WriteToClientError>(())
     };
     for_each_stripe(body, window_permits, transfer_stripe).await
 }

@@ -14,7 +14,7 @@ use super::sessions::ConnectionGuard;
 use std::collections::VecDeque;
 use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
+use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceError, WriteError};
 use tenfour_ops::transient::{TransientChecksum, TransientVerifier};
 use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
@@ -38,14 +38,14 @@ pub struct ExpectedChecksums {
 pub struct RdmaBodySource {
     size: u64,
     bytes_read: u64,
-    transfer: Transfer,
-    expected: ExpectedChecksums,
+    transfer: BodyTransfer,
+    expected_checksums: ExpectedChecksums,
     hashers: Option<MultiChecksumHasher>,
     transient_verifier: Option<TransientVerifier>,
     transfer_error: Option<TransferError>,
 }
 
-enum Transfer {
+enum BodyTransfer {
     Pull(PullTransfer),
     Staged(Option<ReceivedChunk>),
 }
@@ -136,8 +136,12 @@ impl PullTransfer {
 }
 
 impl RdmaBodySource {
-    pub(super) fn from_pull(pull: PullTransfer, size: u64, expected: ExpectedChecksums) -> Self {
-        Self::new(Transfer::Pull(pull), size, expected)
+    pub(super) fn from_pull(
+        pull: PullTransfer,
+        size: u64,
+        expected_checksums: ExpectedChecksums,
+    ) -> Self {
+        Self::new(BodyTransfer::Pull(pull), size, expected_checksums)
     }
 
     /// Reads from a staging buffer that the client can no longer access.
@@ -145,31 +149,31 @@ impl RdmaBodySource {
         buffer: Buffer,
         permit: MemoryPermit,
         size: u64,
-        expected: ExpectedChecksums,
+        expected_checksums: ExpectedChecksums,
     ) -> Self {
         let unread_range = 0..buffer.len();
         Self::new(
-            Transfer::Staged(Some(ReceivedChunk {
+            BodyTransfer::Staged(Some(ReceivedChunk {
                 buffer,
                 permit,
                 unread_range,
             })),
             size,
-            expected,
+            expected_checksums,
         )
     }
 
-    fn new(transfer: Transfer, size: u64, expected: ExpectedChecksums) -> Self {
-        let mut checksum_kinds = expected.stored_kinds.clone();
+    fn new(transfer: BodyTransfer, size: u64, expected_checksums: ExpectedChecksums) -> Self {
+        let mut checksum_kinds = expected_checksums.stored_kinds.clone();
         checksum_kinds.extend(
-            expected
+            expected_checksums
                 .checksum
                 .as_ref()
                 .map(|declared_checksum| declared_checksum.kind),
         );
         checksum_kinds.sort_unstable();
         checksum_kinds.dedup();
-        let transient_verifier = expected
+        let transient_verifier = expected_checksums
             .transient_checksum
             .clone()
             .map(TransientVerifier::new);
@@ -177,7 +181,7 @@ impl RdmaBodySource {
             size,
             bytes_read: 0,
             transfer,
-            expected,
+            expected_checksums,
             hashers: Some(MultiChecksumHasher::new(checksum_kinds)),
             transient_verifier,
             transfer_error: None,
@@ -188,7 +192,7 @@ impl RdmaBodySource {
     /// the client revokes access to its memory when it receives the error. A READ that arrives
     /// after that would break the connection, and fail all its other transfers.
     pub async fn drain_transfers(&mut self) {
-        let Transfer::Pull(pull) = &mut self.transfer else {
+        let BodyTransfer::Pull(pull) = &mut self.transfer else {
             return;
         };
         while let Some((mut pending_read, ..)) = pull.pending_reads.pop_front() {
@@ -207,7 +211,7 @@ impl RdmaBodySource {
 }
 
 #[async_trait::async_trait]
-impl Source for RdmaBodySource {
+impl ObjectSource for RdmaBodySource {
     fn size(&self) -> u64 {
         self.size
     }
@@ -217,8 +221,8 @@ impl Source for RdmaBodySource {
             return Ok(0);
         }
         let current_chunk = match &mut self.transfer {
-            Transfer::Staged(chunk) => chunk,
-            Transfer::Pull(pull) => {
+            BodyTransfer::Staged(chunk) => chunk,
+            BodyTransfer::Pull(pull) => {
                 if pull.current_chunk.is_none() {
                     match pull.next_received_chunk().await {
                         Ok(chunk) => pull.current_chunk = chunk,
@@ -247,7 +251,7 @@ impl Source for RdmaBodySource {
     }
 
     fn wants_md5(&self) -> bool {
-        self.expected.md5.is_some()
+        self.expected_checksums.md5.is_some()
     }
 
     fn wants_crc64(&self) -> bool {
@@ -264,7 +268,7 @@ impl Source for RdmaBodySource {
             return Err(SourceError::Truncated);
         }
         let checksums = hashers.finish(&digests);
-        if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
+        if self.expected_checksums.md5.is_some() && self.expected_checksums.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some(verifier) = self.transient_verifier.take() {
@@ -274,7 +278,7 @@ impl Source for RdmaBodySource {
                 ))
             })?;
         }
-        match &self.expected.checksum {
+        match &self.expected_checksums.checksum {
             Some(declared_checksum) if !checksums.contains(declared_checksum) => {
                 Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)))
             }

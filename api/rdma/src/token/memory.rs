@@ -7,7 +7,7 @@ use tenfour_types::rdma_token::{DcDescriptor, RcToken, SessionId};
 pub struct DescriptorMemory {
     /// Length in bytes; for a PUT, the size of the body.
     pub bytes: u64,
-    pub(super) remote: RemoteAddress,
+    pub(super) remote_address: RemoteAddress,
     pub(super) route: MemoryRoute,
 }
 
@@ -18,7 +18,7 @@ pub(super) enum MemoryRoute {
     Connection(SessionId),
     /// Through a dynamically connected (DC) target, without a connection.
     DcTarget {
-        number: u32,
+        target_number: u32,
         gid: Option<[u8; 16]>,
         lid: u16,
     },
@@ -34,7 +34,7 @@ impl From<RcToken> for DescriptorMemory {
         } = token;
         Self {
             bytes,
-            remote: RemoteAddress { address, key },
+            remote_address: RemoteAddress { address, key },
             route: MemoryRoute::Connection(session),
         }
     }
@@ -53,14 +53,18 @@ impl DescriptorMemory {
         let DcDescriptor {
             key,
             lid,
-            dc_target_number: number,
+            dc_target_number,
             gid,
             ..
         } = *descriptor;
         Some(Self {
             bytes,
-            remote: RemoteAddress { address, key },
-            route: MemoryRoute::DcTarget { number, gid, lid },
+            remote_address: RemoteAddress { address, key },
+            route: MemoryRoute::DcTarget {
+                target_number: dc_target_number,
+                gid,
+                lid,
+            },
         })
     }
 }

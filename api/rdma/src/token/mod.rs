@@ -32,7 +32,7 @@ mod transfers;
 pub use incoming::{ExpectedChecksums, RdmaBodySource};
 pub use memory::DescriptorMemory;
 pub use negotiated::NegotiatedTransfer;
-pub use outgoing::DeliverError;
+pub use outgoing::WriteToClientError;
 
 use crate::memory::{ClientAllocator, user_share_units};
 use crate::users::{ConnectedUsers, UserConnection};
@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::direct::ClientRoute;
-use tenfour_ops::rejection::{Rejection, overloaded};
+use tenfour_ops::rejection::{Rejection, slow_down_with_reason};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
     DcTarget, ForeignConfig, ForeignDomain, ForeignError, PeerAccess, Pool, Provider,
@@ -115,7 +115,7 @@ impl Default for TokenConfig {
 pub enum TransferError {
     /// The descriptor is malformed, its connection does not exist, or its buffer is too small.
     #[error("{0}")]
-    Invalid(String),
+    InvalidDescriptor(String),
     /// This gateway cannot serve the descriptor.
     #[error("{0}")]
     NotSupported(String),
@@ -149,7 +149,7 @@ impl From<TransferError> for Rejection {
     fn from(error: TransferError) -> Self {
         let message = error.to_string();
         match error {
-            TransferError::Invalid(_) => {
+            TransferError::InvalidDescriptor(_) => {
                 Rejection::new("InvalidRDMAToken", message).with_status(400)
             }
             TransferError::NotSupported(_) => Rejection::new("RDMANotSupported", message)
@@ -158,7 +158,7 @@ impl From<TransferError> for Rejection {
             TransferError::Failed(_) => Rejection::new("RDMATransferFailed", message)
                 .with_status(500)
                 .with_retry(Retry::Later),
-            TransferError::ResourcesExhausted(reason) => overloaded(reason),
+            TransferError::ResourcesExhausted(reason) => slow_down_with_reason(reason),
             TransferError::TooLarge { .. } => {
                 Rejection::new("EntityTooLarge", message).with_status(413)
             }
@@ -173,7 +173,7 @@ impl From<TransferError> for Rejection {
 impl From<ForeignError> for TransferError {
     fn from(error: ForeignError) -> Self {
         match error {
-            ForeignError::Peer(_) => Self::Invalid(error.to_string()),
+            ForeignError::Peer(_) => Self::InvalidDescriptor(error.to_string()),
             ForeignError::NotSupported(reason) => Self::NotSupported(reason),
             ForeignError::Device(_) => {
                 tracing::warn!(%error, "failed to connect to a client's RDMA queue pair");
@@ -311,22 +311,22 @@ impl TokenService {
     }
 
     /// Connects to a client's queue pair. The connection serves any number of transfers, but only
-    /// for requests signed with the access key `owner`.
+    /// for requests signed with the access key `owner_access_key`.
     pub async fn connect(
         &self,
-        owner: &str,
+        owner_access_key: &str,
         request: &Connect,
     ) -> Result<ConnectResponse, TransferError> {
         let open_device = self.get_or_open_device().await?;
         let (user_connection, session_permit) = (
-            open_device.register_connection(owner)?,
+            open_device.register_connection(owner_access_key)?,
             self.sessions.acquire_permit()?,
         );
         let queue_pair = open_device
             .domain
             .create_queue_pair(PeerAccess::None, Some(&request.queue_pair.gid))?;
         queue_pair
-            .connect(peer_address(
+            .connect(to_peer_address(
                 &request.queue_pair,
                 request.queue_pair.number,
                 request.psn,
@@ -337,7 +337,7 @@ impl TokenService {
             open_device.new_allocator(&user_connection),
         );
         let session_id = self.sessions.add_connection(Connection::new(
-            owner,
+            owner_access_key,
             queue_pair,
             allocator,
             user_connection,
@@ -351,38 +351,42 @@ impl TokenService {
     }
 
     /// Closes a connection, if it exists and belongs to this user.
-    pub fn disconnect(&self, owner: &str, session_id: SessionId) {
-        self.sessions.disconnect(owner, session_id);
+    pub fn disconnect(&self, owner_access_key: &str, session_id: SessionId) {
+        self.sessions.disconnect(owner_access_key, session_id);
     }
 
     async fn get_or_open_connection(
         &self,
-        owner: &str,
-        memory: &DescriptorMemory,
+        owner_access_key: &str,
+        client_memory: &DescriptorMemory,
     ) -> Result<ConnectionGuard, TransferError> {
-        let (dc_target_number, gid, lid) = match memory.route {
+        let (dc_target_number, gid, lid) = match client_memory.route {
             MemoryRoute::Connection(session_id) => {
                 return self
                     .sessions
-                    .borrow_connection(owner, session_id)
+                    .borrow_connection(owner_access_key, session_id)
                     .ok_or_else(|| match self.unavailable_reason() {
                         Some(reason) => TransferError::NotSupported(reason),
-                        None => TransferError::Invalid(
+                        None => TransferError::InvalidDescriptor(
                             "The descriptor's connection does not exist, has ended, or belongs to \
                          another user: connect with POST /.s3rdma-rc/connect."
                                 .to_owned(),
                         ),
                     });
             }
-            MemoryRoute::DcTarget { number, gid, lid } => (number, gid, lid),
+            MemoryRoute::DcTarget {
+                target_number,
+                gid,
+                lid,
+            } => (target_number, gid, lid),
         };
-        if owner.is_empty() {
+        if owner_access_key.is_empty() {
             let message = "RDMA transfers require a signed request: send the body over HTTP.";
             return Err(TransferError::NotSupported(message.to_owned()));
         }
         let open_device = self.get_or_open_device().await?;
         let (user_connection, session_permit) = (
-            open_device.register_connection(owner)?,
+            open_device.register_connection(owner_access_key)?,
             self.sessions.acquire_permit()?,
         );
         let dc_target = DcTarget {
@@ -402,7 +406,7 @@ impl TokenService {
         })?;
         let allocator = open_device.new_allocator(&user_connection);
         Ok(ConnectionGuard::single_use(Connection::new(
-            owner,
+            owner_access_key,
             queue_pair,
             allocator,
             user_connection,
@@ -414,18 +418,19 @@ impl TokenService {
     /// the source is first read.
     pub async fn open_body_from_client_memory(
         &self,
-        owner: &str,
-        memory: &DescriptorMemory,
+        owner_access_key: &str,
+        client_memory: &DescriptorMemory,
         expected_checksums: ExpectedChecksums,
     ) -> Result<RdmaBodySource, TransferError> {
         let pull = PullTransfer::new(
-            self.get_or_open_connection(owner, memory).await?,
-            memory.remote,
-            memory.bytes,
+            self.get_or_open_connection(owner_access_key, client_memory)
+                .await?,
+            client_memory.remote_address,
+            client_memory.bytes,
         );
         Ok(RdmaBodySource::from_pull(
             pull,
-            memory.bytes,
+            client_memory.bytes,
             expected_checksums,
         ))
     }
@@ -438,36 +443,45 @@ impl TokenService {
     /// `window_bytes` in flight.
     pub async fn write_to_client(
         &self,
-        owner: &str,
-        memory: &DescriptorMemory,
+        owner_access_key: &str,
+        client_memory: &DescriptorMemory,
         body: &mut dyn BodyStream,
         body_len: u64,
         window_bytes: u32,
-    ) -> Result<(), DeliverError> {
-        let connection = self.get_or_open_connection(owner, memory).await?;
-        if body_len > memory.bytes {
+    ) -> Result<(), WriteToClientError> {
+        let connection = self
+            .get_or_open_connection(owner_access_key, client_memory)
+            .await?;
+        if body_len > client_memory.bytes {
             let message = format!(
                 "The requested range has {body_len} bytes, but the buffer in the request's RDMA \
                  descriptor holds only {}.",
-                memory.bytes
+                client_memory.bytes
             );
-            return Err(TransferError::Invalid(message).into());
+            return Err(TransferError::InvalidDescriptor(message).into());
         }
-        if let MemoryRoute::DcTarget { number, gid, lid } = memory.route
-            && memory.remote.offset_by(body_len).is_some()
-            && body.start_direct(ClientRoute::DcTarget).await
+        if let MemoryRoute::DcTarget {
+            target_number,
+            gid,
+            lid,
+        } = client_memory.route
+            && client_memory.remote_address.offset_by(body_len).is_some()
+            && body.start_direct_read(ClientRoute::DcTarget).await
         {
             let dc_memory = DcMemory {
-                target_number: number,
+                target_number,
                 access_key: self.config.dc_key,
                 gid,
                 lid,
-                address: memory.remote.address,
-                remote_key: memory.remote.key,
+                address: client_memory.remote_address.address,
+                remote_key: client_memory.remote_address.key,
             };
             let (queue_pair, allocator) = (connection.queue_pair(), connection.allocator());
             let write_range = |mut range_stream: Box<dyn BodyStream>, offset, range_len| async move {
-                let destination = memory.remote.offset_by(offset).unwrap_or(memory.remote);
+                let destination = client_memory
+                    .remote_address
+                    .offset_by(offset)
+                    .unwrap_or(client_memory.remote_address);
                 let queue_pair_and_destination = (queue_pair, destination);
                 outgoing::write_to_client(
                     &mut *range_stream,
@@ -478,7 +492,7 @@ impl TokenService {
                 )
                 .await
             };
-            let window_permits = self.port_windows.get(&dc_memory, window_bytes);
+            let window_permits = self.port_windows.get_or_create(&dc_memory, window_bytes);
             return Box::pin(read_to_dc_target(
                 body,
                 dc_memory,
@@ -490,7 +504,7 @@ impl TokenService {
         outgoing::write_to_client(
             body,
             body_len,
-            (connection.queue_pair(), memory.remote),
+            (connection.queue_pair(), client_memory.remote_address),
             connection.allocator(),
             None,
         )
@@ -499,9 +513,9 @@ impl TokenService {
 }
 
 impl OpenDevice {
-    fn register_connection(&self, owner: &str) -> Result<UserConnection, TransferError> {
+    fn register_connection(&self, owner_access_key: &str) -> Result<UserConnection, TransferError> {
         self.users
-            .register_connection(owner)
+            .register_connection(owner_access_key)
             .ok_or(TransferError::ResourcesExhausted(
                 "this user has too many RDMA connections and prepared transfers",
             ))
@@ -516,13 +530,13 @@ impl OpenDevice {
 }
 
 /// Converts a client's token to the address of its queue pair.
-fn peer_address(
+fn to_peer_address(
     token: &QueuePairToken,
     queue_pair_number: u32,
     psn: Psn,
 ) -> Result<QueuePairAddress, TransferError> {
     if !(1..1 << 24).contains(&queue_pair_number) {
-        return Err(TransferError::Invalid(
+        return Err(TransferError::InvalidDescriptor(
             "The descriptor's queue pair number must be a non-zero 24-bit value.".to_owned(),
         ));
     }

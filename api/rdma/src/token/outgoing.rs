@@ -16,7 +16,7 @@ use thiserror::Error;
 
 /// Why an object was not completely delivered to a client's memory.
 #[derive(Debug, Error)]
-pub enum DeliverError {
+pub enum WriteToClientError {
     /// Reading the object failed.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -25,11 +25,11 @@ pub enum DeliverError {
     Transfer(#[from] TransferError),
 }
 
-impl From<DeliverError> for Rejection {
-    fn from(error: DeliverError) -> Self {
+impl From<WriteToClientError> for Rejection {
+    fn from(error: WriteToClientError) -> Self {
         match error {
-            DeliverError::Read(error) => error.into(),
-            DeliverError::Transfer(error) => error.into(),
+            WriteToClientError::Read(error) => error.into(),
+            WriteToClientError::Transfer(error) => error.into(),
         }
     }
 }
@@ -42,11 +42,11 @@ pub(super) async fn write_to_client(
     (queue_pair, destination): (&ForeignPair, RemoteAddress),
     allocator: &ClientAllocator,
     immediate_data: Option<u32>,
-) -> Result<(), DeliverError> {
+) -> Result<(), WriteToClientError> {
     if body_len == 0 {
         return Ok(());
     }
-    let mut writer = TokenMemoryWriter {
+    let mut writer = ClientBufferWriter {
         queue_pair,
         destination,
         allocator,
@@ -63,7 +63,7 @@ pub(super) async fn write_to_client(
     write_result
 }
 
-struct TokenMemoryWriter<'a> {
+struct ClientBufferWriter<'a> {
     queue_pair: &'a ForeignPair,
     destination: RemoteAddress,
     allocator: &'a ClientAllocator,
@@ -83,26 +83,26 @@ struct OutgoingChunk {
     destination_offset: u64,
 }
 
-impl TokenMemoryWriter<'_> {
-    async fn write_body(&mut self, body: &mut dyn BodyStream) -> Result<(), DeliverError> {
+impl ClientBufferWriter<'_> {
+    async fn write_body(&mut self, body: &mut dyn BodyStream) -> Result<(), WriteToClientError> {
         while let Some(data) = body.next().await {
             self.push(&data?).await?;
         }
         if self.copied_bytes != self.body_len {
             let message = "the object has fewer bytes than expected".to_owned();
-            return Err(ReadError::Unavailable(message).into());
+            return Err(ReadError::ShardsUnavailable(message).into());
         }
         while self.wait_for_oldest_write().await? {}
         Ok(())
     }
 
-    async fn push(&mut self, mut data: &[u8]) -> Result<(), DeliverError> {
+    async fn push(&mut self, mut data: &[u8]) -> Result<(), WriteToClientError> {
         while !data.is_empty() {
             let mut chunk = match self.current_chunk.take() {
                 Some(chunk) => chunk,
                 None if self.copied_bytes == self.body_len => {
                     let message = "the object has more bytes than expected".to_owned();
-                    return Err(ReadError::Unavailable(message).into());
+                    return Err(ReadError::ShardsUnavailable(message).into());
                 }
                 None => self.allocate_chunk().await?,
             };
@@ -168,12 +168,12 @@ impl TokenMemoryWriter<'_> {
         let immediate_data = self
             .immediate_data
             .filter(|_| self.copied_bytes == self.body_len);
-        let completion = self
+        let post_result = self
             .queue_pair
             .post_write(chunk.buffer.freeze(), destination, immediate_data)
             .await;
         self.pending_writes
-            .push_back((completion.map_err(transfer_failed_error)?, chunk.permit));
+            .push_back((post_result.map_err(transfer_failed_error)?, chunk.permit));
         Ok(())
     }
 
@@ -188,7 +188,7 @@ impl TokenMemoryWriter<'_> {
     }
 }
 
-impl Drop for TokenMemoryWriter<'_> {
+impl Drop for ClientBufferWriter<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs.
     ///
     /// A WRITE that was still being posted is not in `pending_writes`. It needs no handling here,

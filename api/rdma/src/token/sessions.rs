@@ -31,13 +31,13 @@ pub(super) struct RdmaSessions {
 #[derive(Default)]
 struct SessionTable {
     connections: HashMap<SessionId, Arc<Connection>>,
-    transfers: HashMap<SessionId, PendingTransfer>,
+    prepared_transfers: HashMap<SessionId, PendingTransfer>,
     is_sweeper_running: bool,
 }
 
 /// A local queue pair connected to a client's queue pair.
 pub(super) struct Connection {
-    owner: String,
+    owner_access_key: String,
     /// Declared before the permits, so that the queue pair is dropped before they are released.
     queue_pair: ForeignPair,
     allocator: ClientAllocator,
@@ -53,7 +53,7 @@ struct ConnectionActivity {
 
 impl Connection {
     pub(super) fn new(
-        owner: &str,
+        owner_access_key: &str,
         queue_pair: ForeignPair,
         allocator: ClientAllocator,
         per_user_permit: UserConnection,
@@ -64,7 +64,7 @@ impl Connection {
             last_used_at: Instant::now(),
         });
         Self {
-            owner: owner.to_owned(),
+            owner_access_key: owner_access_key.to_owned(),
             queue_pair,
             allocator,
             activity,
@@ -78,7 +78,7 @@ impl Connection {
 pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
     /// The connection's id and the table that holds it. `None` for a single-use connection.
-    registration: Option<(SessionId, Weak<RdmaSessions>)>,
+    table_entry: Option<(SessionId, Weak<RdmaSessions>)>,
 }
 
 impl ConnectionGuard {
@@ -87,7 +87,7 @@ impl ConnectionGuard {
         connection.activity.lock().active_request_count += 1;
         Self {
             connection: Arc::new(connection),
-            registration: None,
+            table_entry: None,
         }
     }
 
@@ -108,7 +108,7 @@ impl Drop for ConnectionGuard {
             activity.last_used_at = Instant::now();
         }
         if self.connection.queue_pair.is_broken()
-            && let Some((id, sessions)) = &self.registration
+            && let Some((id, sessions)) = &self.table_entry
             && let Some(sessions) = sessions.upgrade()
         {
             let removed_connection = sessions.table.lock().connections.remove(id);
@@ -140,47 +140,51 @@ impl RdmaSessions {
 
     pub(super) fn count(&self) -> usize {
         let table = self.table.lock();
-        table.connections.len() + table.transfers.len()
+        table.connections.len() + table.prepared_transfers.len()
     }
 
     pub(super) fn add_connection(&self, connection: Connection) -> SessionId {
         let id = SessionId(rand::random());
         let mut table = self.table.lock();
         table.connections.insert(id, Arc::new(connection));
-        self.ensure_sweeper(&mut table);
+        self.ensure_sweeper_running(&mut table);
         id
     }
 
     pub(super) fn add_transfer(&self, transfer: PendingTransfer) -> SessionId {
         let id = SessionId(rand::random());
         let mut table = self.table.lock();
-        table.transfers.insert(id, transfer);
-        self.ensure_sweeper(&mut table);
+        table.prepared_transfers.insert(id, transfer);
+        self.ensure_sweeper_running(&mut table);
         id
     }
 
-    /// Returns a connection for one request to use, if it belongs to the access key `owner`.
-    pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
+    /// Returns a connection for one request to use, if it belongs to the access key `owner_access_key`.
+    pub(super) fn borrow_connection(
+        &self,
+        owner_access_key: &str,
+        id: SessionId,
+    ) -> Option<ConnectionGuard> {
         let table = self.table.lock();
         let connection = table
             .connections
             .get(&id)
-            .filter(|connection| connection.owner == owner)?
+            .filter(|connection| connection.owner_access_key == owner_access_key)?
             .clone();
         connection.activity.lock().active_request_count += 1;
         Some(ConnectionGuard {
             connection,
-            registration: Some((id, self.weak_self.clone())),
+            table_entry: Some((id, self.weak_self.clone())),
         })
     }
 
-    pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
+    pub(super) fn disconnect(&self, owner_access_key: &str, id: SessionId) {
         let removed_connection = {
             let mut table = self.table.lock();
             let is_owner = table
                 .connections
                 .get(&id)
-                .is_some_and(|connection| connection.owner == owner);
+                .is_some_and(|connection| connection.owner_access_key == owner_access_key);
             if is_owner {
                 table.connections.remove(&id)
             } else {
@@ -193,21 +197,25 @@ impl RdmaSessions {
         }
     }
 
-    /// Removes and returns a prepared transfer, if it belongs to the access key `owner`.
-    pub(super) fn take_transfer(&self, owner: &str, id: SessionId) -> Option<PendingTransfer> {
+    /// Removes and returns a prepared transfer, if it belongs to the access key `owner_access_key`.
+    pub(super) fn take_transfer(
+        &self,
+        owner_access_key: &str,
+        id: SessionId,
+    ) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
         let is_owner = table
-            .transfers
+            .prepared_transfers
             .get(&id)
-            .is_some_and(|transfer| transfer.owner() == owner);
+            .is_some_and(|transfer| transfer.owner_access_key() == owner_access_key);
         if is_owner {
-            table.transfers.remove(&id)
+            table.prepared_transfers.remove(&id)
         } else {
             None
         }
     }
 
-    fn ensure_sweeper(&self, table: &mut SessionTable) {
+    fn ensure_sweeper_running(&self, table: &mut SessionTable) {
         if !std::mem::replace(&mut table.is_sweeper_running, true) {
             tokio::spawn(run_sweeper(self.weak_self.clone()));
         }
@@ -227,10 +235,11 @@ impl RdmaSessions {
             }));
             expired_transfers.extend(
                 table
-                    .transfers
+                    .prepared_transfers
                     .extract_if(|_, transfer| transfer.is_expired_or_broken(now)),
             );
-            let has_sessions = !table.connections.is_empty() || !table.transfers.is_empty();
+            let has_sessions =
+                !table.connections.is_empty() || !table.prepared_transfers.is_empty();
             table.is_sweeper_running = has_sessions;
             has_sessions
         };

@@ -13,7 +13,9 @@
 use super::super::memory::user_share_bytes;
 use super::incoming::{ExpectedChecksums, RdmaBodySource};
 use super::negotiated::{NegotiatedTransfer, PendingTransfer, SessionPermits};
-use super::{DeliverError, TokenService, TransferError, outgoing, peer_address, queue_pair_token};
+use super::{
+    TokenService, TransferError, WriteToClientError, outgoing, queue_pair_token, to_peer_address,
+};
 use std::time::{Duration, Instant};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{PeerAccess, RemoteAddress};
@@ -32,7 +34,7 @@ impl TokenService {
     /// Prepares a transfer for a user who has already been authorized.
     pub async fn prepare_transfer(
         &self,
-        owner: &str,
+        owner_access_key: &str,
         prepare_request: PrepareRequest,
     ) -> Result<ConnectResponse, TransferError> {
         let device = self.get_or_open_device().await?;
@@ -41,7 +43,7 @@ impl TokenService {
             return Err(TransferError::TooLarge { max_bytes });
         }
         let (user_connection, session_permit) = (
-            device.register_connection(owner)?,
+            device.register_connection(owner_access_key)?,
             self.sessions.acquire_permit()?,
         );
         let allocator = device.new_allocator(&user_connection);
@@ -86,7 +88,7 @@ impl TokenService {
         };
         let expires_at = Instant::now() + self.config.ready_timeout.scaled();
         let session_id = self.sessions.add_transfer(PendingTransfer {
-            owner: owner.to_owned(),
+            owner_access_key: owner_access_key.to_owned(),
             transfer: negotiated_transfer,
             expires_at,
         });
@@ -101,12 +103,12 @@ impl TokenService {
     /// ready. Removes the transfer from the session table, even on failure.
     pub async fn take_and_connect_transfer(
         &self,
-        owner: &str,
+        owner_access_key: &str,
         ready_request: &ReadyRequest,
     ) -> Result<NegotiatedTransfer, TransferError> {
         let pending_transfer = self
             .sessions
-            .take_transfer(owner, ready_request.session)
+            .take_transfer(owner_access_key, ready_request.session)
             .ok_or(TransferError::NoSuchTransfer)?;
         let mut negotiated_transfer = pending_transfer.transfer;
         if negotiated_transfer.prepare_request.cookie != ready_request.cookie {
@@ -118,7 +120,7 @@ impl TokenService {
             .unwrap_or(prepare_request.queue_pair.number);
         negotiated_transfer
             .queue_pair
-            .connect(peer_address(
+            .connect(to_peer_address(
                 &prepare_request.queue_pair,
                 queue_pair_number,
                 prepare_request.psn,
@@ -132,8 +134,8 @@ impl TokenService {
     }
 
     /// Cancels a transfer, if it exists and belongs to this user.
-    pub fn cancel_transfer(&self, owner: &str, session_id: SessionId) {
-        drop(self.sessions.take_transfer(owner, session_id));
+    pub fn cancel_transfer(&self, owner_access_key: &str, session_id: SessionId) {
+        drop(self.sessions.take_transfer(owner_access_key, session_id));
     }
 }
 
@@ -187,7 +189,7 @@ impl NegotiatedTransfer {
         &self,
         body: &mut dyn BodyStream,
         body_len: u64,
-    ) -> Result<(), DeliverError> {
+    ) -> Result<(), WriteToClientError> {
         let cookie = Some(self.prepare_request.cookie);
         outgoing::write_to_client(
             body,

@@ -142,10 +142,11 @@ where
     let mut xml_tag_count = 0;
     let mut body_bytes = Vec::new();
     loop {
-        let next_frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
+        let next_frame_future =
+            std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
         let frame = timeout_at(
             deadline,
-            slow_client_guard.wait(progress.unless_evicted(next_frame)),
+            slow_client_guard.wait_for_data(progress.unless_evicted(next_frame_future)),
         )
         .await
         .ok()
@@ -172,7 +173,8 @@ where
         }
         if state.memory_permit.get().is_none() && body_bytes.len() + data.len() > UNBUDGETED_BYTES {
             state.reserve_memory(&limits.budget, max_body_len).await?;
-            slow_client_guard = slow_client_guard.with_shortage(limits.budget.shortage().clone());
+            slow_client_guard =
+                slow_client_guard.with_shortage_signal(limits.budget.shortage_signal().clone());
             body_bytes.reserve_exact(
                 usize::try_from(max_body_len)
                     .unwrap_or(0)
@@ -197,9 +199,9 @@ pub fn verify_digests(
     trailers: &[(String, String)],
 ) -> Result<(), SourceError> {
     if let Some(declared_md5) = expected_digests.md5 {
-        let mut md5 = Md5::new();
-        md5.update(bytes);
-        if md5.finish() != declared_md5 {
+        let mut md5_hasher = Md5::new();
+        md5_hasher.update(bytes);
+        if md5_hasher.finish() != declared_md5 {
             return Err(SourceError::Md5Mismatch);
         }
     }
@@ -387,7 +389,7 @@ mod tests {
             mismatch_result,
             Err(SourceError::ChecksumMismatch("md5").into())
         );
-        let missing_trailer = read_body(
+        let missing_trailer_result = read_body(
             "hello world",
             11,
             &[("x-amz-trailer", "x-amz-checksum-crc32")],
@@ -395,10 +397,10 @@ mod tests {
         .await;
         assert!(
             matches!(
-                missing_trailer,
+                missing_trailer_result,
                 Err(BodyError::Source(SourceError::Malformed(_)))
             ),
-            "{missing_trailer:?}"
+            "{missing_trailer_result:?}"
         );
         let mismatch_result =
             read_body("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;

@@ -39,13 +39,13 @@ pub enum DecodeStep {
     /// Supply the next HTTP body frame, or call `finish` if the body has ended.
     NeedInput,
     /// This many bytes at the front of the frame are object data. The caller must split them off
-    /// and pass them to [`AwsChunkedDecoder::consume`].
+    /// and pass them to [`AwsChunkedDecoder::consume_data`].
     Data(usize),
     /// The body is complete and valid.
     End,
 }
 
-enum State {
+enum DecoderState {
     /// Reading a chunk header line.
     ChunkHeader(Vec<u8>),
     /// Reading chunk data, with this many bytes left.
@@ -59,7 +59,7 @@ enum State {
 
 /// A streaming `aws-chunked` decoder.
 pub struct AwsChunkedDecoder {
-    state: State,
+    state: DecoderState,
     verifier: Option<ChunkVerifier>,
     trailers: Vec<(String, String)>,
     expects_trailers: bool,
@@ -70,7 +70,7 @@ impl AwsChunkedDecoder {
     /// must be followed by signed trailers.
     pub fn new(verifier: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
         Self {
-            state: State::ChunkHeader(Vec::new()),
+            state: DecoderState::ChunkHeader(Vec::new()),
             verifier,
             trailers: Vec::new(),
             expects_trailers,
@@ -82,14 +82,14 @@ impl AwsChunkedDecoder {
     pub fn step(&mut self, frame: &mut Bytes) -> Result<DecodeStep, FramingError> {
         loop {
             match &mut self.state {
-                State::ChunkHeader(line) => {
+                DecoderState::ChunkHeader(line) => {
                     if !take_line(frame, line)? {
                         return Ok(DecodeStep::NeedInput);
                     }
                     let line = std::mem::take(line);
                     self.start_chunk(&line)?;
                 }
-                State::Data(remaining_bytes) => {
+                DecoderState::Data(remaining_bytes) => {
                     let available_bytes = usize::try_from(*remaining_bytes)
                         .unwrap_or(usize::MAX)
                         .min(frame.len());
@@ -99,7 +99,7 @@ impl AwsChunkedDecoder {
                         DecodeStep::Data(available_bytes)
                     });
                 }
-                State::DataCrlf(remaining_bytes) => {
+                DecoderState::DataCrlf(remaining_bytes) => {
                     let Some(&byte) = frame.first() else {
                         return Ok(DecodeStep::NeedInput);
                     };
@@ -111,10 +111,10 @@ impl AwsChunkedDecoder {
                     frame.advance(1);
                     *remaining_bytes -= 1;
                     if *remaining_bytes == 0 {
-                        self.state = State::ChunkHeader(Vec::new());
+                        self.state = DecoderState::ChunkHeader(Vec::new());
                     }
                 }
-                State::Trailers(trailer_bytes) => {
+                DecoderState::Trailers(trailer_bytes) => {
                     if trailer_bytes.len() + frame.len() > TRAILER_BYTES_MAX {
                         return Err(FramingError::Malformed("the trailers are too long"));
                     }
@@ -122,15 +122,15 @@ impl AwsChunkedDecoder {
                     frame.clear();
                     return Ok(DecodeStep::NeedInput);
                 }
-                State::End => return Ok(DecodeStep::End),
+                DecoderState::End => return Ok(DecodeStep::End),
             }
         }
     }
 
     /// Advances the decoder past `data`, which the caller took from a frame after
     /// [`DecodeStep::Data`]. Verifies the chunk's signature if `data` completes the chunk.
-    pub fn consume(&mut self, data: &[u8]) -> Result<(), FramingError> {
-        let State::Data(remaining_bytes) = &mut self.state else {
+    pub fn consume_data(&mut self, data: &[u8]) -> Result<(), FramingError> {
+        let DecoderState::Data(remaining_bytes) = &mut self.state else {
             return Err(FramingError::Malformed("data was received outside a chunk"));
         };
         if let Some(verifier) = &mut self.verifier {
@@ -139,16 +139,16 @@ impl AwsChunkedDecoder {
         *remaining_bytes = remaining_bytes.saturating_sub(data.len() as u64);
         if *remaining_bytes == 0 {
             self.end_chunk()?;
-            self.state = State::DataCrlf(2);
+            self.state = DecoderState::DataCrlf(2);
         }
         Ok(())
     }
 
     /// Signals the end of input, and verifies the trailers.
     pub fn finish(&mut self) -> Result<(), FramingError> {
-        match std::mem::replace(&mut self.state, State::End) {
-            State::Trailers(trailer_bytes) => self.parse_and_verify_trailers(&trailer_bytes),
-            State::End => Ok(()),
+        match std::mem::replace(&mut self.state, DecoderState::End) {
+            DecoderState::Trailers(trailer_bytes) => self.parse_and_verify_trailers(&trailer_bytes),
+            DecoderState::End => Ok(()),
             _ => Err(FramingError::Truncated),
         }
     }
@@ -178,10 +178,10 @@ impl AwsChunkedDecoder {
                 .start_chunk(signature.ok_or(FramingError::Malformed("a chunk has no signature"))?);
         }
         if size > 0 {
-            self.state = State::Data(size);
+            self.state = DecoderState::Data(size);
         } else {
             self.end_chunk()?;
-            self.state = State::Trailers(Vec::new());
+            self.state = DecoderState::Trailers(Vec::new());
         }
         Ok(())
     }
@@ -271,9 +271,9 @@ mod tests {
         for bounds in split_points.windows(2) {
             let mut frame = Bytes::copy_from_slice(&body[bounds[0]..bounds[1]]);
             while let DecodeStep::Data(available_bytes) = decoder.step(&mut frame)? {
-                let chunk = frame.split_to(available_bytes);
-                data.extend_from_slice(&chunk);
-                decoder.consume(&chunk)?;
+                let data_fragment = frame.split_to(available_bytes);
+                data.extend_from_slice(&data_fragment);
+                decoder.consume_data(&data_fragment)?;
             }
         }
         decoder.finish()?;

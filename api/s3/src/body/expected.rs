@@ -127,7 +127,7 @@ impl ExpectedDigests {
     }
 
     /// Parses the digests of a request whose body is XML or JSON rather than object data.
-    pub fn from_document_headers(
+    pub fn from_non_object_headers(
         headers: &HeaderMap,
         query: Option<&str>,
     ) -> Result<Self, Rejection> {
@@ -216,15 +216,15 @@ fn parse_checksum_header(
     headers: &HeaderMap,
 ) -> Result<Option<(ChecksumAlgorithm, Vec<u8>)>, Rejection> {
     let mut checksum_values = checksum_headers(headers);
-    let Some((name, value)) = checksum_values.next() else {
+    let Some((algorithm_name, value)) = checksum_values.next() else {
         return Ok(None);
     };
     if checksum_values.next().is_some() {
         return Err(multiple_checksums_error());
     }
-    let algorithm = ChecksumAlgorithm::parse(name).ok_or_else(|| {
+    let algorithm = ChecksumAlgorithm::parse(algorithm_name).ok_or_else(|| {
         invalid_request_error(format!(
-            "The checksum algorithm of the header {CHECKSUM_HEADER_PREFIX}{name} is not supported. Use another \
+            "The checksum algorithm of the header {CHECKSUM_HEADER_PREFIX}{algorithm_name} is not supported. Use another \
              algorithm."
         ))
     })?;
@@ -232,7 +232,7 @@ fn parse_checksum_header(
     let digest = digest.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::BadDigest,
-            format!("Value for {CHECKSUM_HEADER_PREFIX}{name} header is invalid."),
+            format!("Value for {CHECKSUM_HEADER_PREFIX}{algorithm_name} header is invalid."),
         )
     })?;
     Ok(Some((algorithm, digest)))
@@ -245,10 +245,10 @@ fn decode_digest(base64_text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
         .filter(|value| value.len() == expected_len)
 }
 
-pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
+pub fn parse_base64_checksum(kind: ChecksumKind, base64_text: &[u8]) -> Option<Checksum> {
     Some(Checksum {
         kind,
-        value: decode_digest(text, kind.bytes())?,
+        value: decode_digest(base64_text, kind.bytes())?,
         parts: None,
     })
 }

@@ -65,7 +65,7 @@ impl FormFileScanner {
     }
 
     /// Returns the file size, once the end of the file has been found.
-    pub fn size(&self) -> Option<u64> {
+    pub fn file_size(&self) -> Option<u64> {
         self.has_found_end.then_some(self.emitted_len)
     }
 
@@ -73,7 +73,7 @@ impl FormFileScanner {
     /// not arrived yet.
     pub fn max_file_size(&self, unread_len: u64) -> u64 {
         let received_len = self.emitted_len + self.withheld_bytes.len() as u64;
-        self.size().unwrap_or(
+        self.file_size().unwrap_or(
             (received_len + unread_len)
                 .saturating_sub((self.delimiter.len() + DELIMITER_SUFFIX_BYTES) as u64),
         )
@@ -98,7 +98,7 @@ mod tests {
                 assert!(scanner.max_file_size(body.len() as u64) >= file.len() as u64);
                 for frame in body.chunks(frame_len) {
                     output.extend(scanner.push(frame));
-                    assert_eq!(scanner.size().is_some(), output.len() == file.len());
+                    assert_eq!(scanner.file_size().is_some(), output.len() == file.len());
                 }
                 assert_eq!(output, file);
             }

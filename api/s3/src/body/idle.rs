@@ -70,7 +70,7 @@ impl StalledUploaders {
             .idle_connections
             .lock()
             .insert(Instant::now(), eviction_signal.clone());
-        let _guard = IdleGuard {
+        let _guard = StalledUploaderGuard {
             stalled_uploaders: self,
             key,
         };
@@ -84,12 +84,12 @@ impl StalledUploaders {
 }
 
 /// Removes a client from `StalledUploaders` when dropped.
-struct IdleGuard<'a> {
+struct StalledUploaderGuard<'a> {
     stalled_uploaders: &'a StalledUploaders,
     key: IdleKey,
 }
 
-impl Drop for IdleGuard<'_> {
+impl Drop for StalledUploaderGuard<'_> {
     fn drop(&mut self) {
         self.stalled_uploaders
             .idle_connections

@@ -20,7 +20,7 @@ const SHORTAGE_THRESHOLD: Duration = Duration::from_millis(500);
 pub struct MemoryBudget {
     semaphore: Arc<Semaphore>,
     acquire_timeout: Duration,
-    shortage: ShortageSignal,
+    shortage_signal: ShortageSignal,
 }
 
 impl MemoryBudget {
@@ -30,7 +30,7 @@ impl MemoryBudget {
                 usize::try_from(bytes / BYTES_PER_PERMIT).unwrap_or(0),
             )),
             acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
-            shortage: ShortageSignal::default(),
+            shortage_signal: ShortageSignal::default(),
         }
     }
 
@@ -44,8 +44,8 @@ impl MemoryBudget {
 
     /// Returns the shortage signal, which is set while any request has been waiting for memory for
     /// longer than `SHORTAGE_THRESHOLD`.
-    pub fn shortage(&self) -> &ShortageSignal {
-        &self.shortage
+    pub fn shortage_signal(&self) -> &ShortageSignal {
+        &self.shortage_signal
     }
 
     #[cfg(test)]
@@ -56,7 +56,7 @@ impl MemoryBudget {
     /// Reserves memory for a body, or returns `None` on timeout.
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let permit_count = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT)).ok()?;
-        let acquire_future = self.shortage.track_wait(
+        let acquire_future = self.shortage_signal.track_wait(
             SHORTAGE_THRESHOLD.scaled(),
             self.semaphore.clone().acquire_many_owned(permit_count),
         );

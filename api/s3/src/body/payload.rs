@@ -22,7 +22,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use tenfour_ops::checksum::{MultiChecksumHasher, name};
 use tenfour_ops::pace::SlowClientGuard;
-use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError};
+use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceError};
 use tenfour_ops::transient::TransientVerifier;
 use tenfour_types::{Checksum, ChecksumKind};
 
@@ -162,7 +162,7 @@ impl BodySource<Incoming> {
         let source = Self::new(body, max_size, None, None, expected_digests, stored_kinds);
         Self {
             unread_frame_data: initial_data,
-            scanner: Some(scanner),
+            form_file_scanner: Some(scanner),
             min_form_file_size: *size_range.start(),
             is_eof,
             progress,
@@ -179,7 +179,7 @@ pub struct BodySource<B> {
     unread_frame_data: Bytes,
     decoder: Option<AwsChunkedDecoder>,
     /// Set for form uploads. `size` is an upper bound until the scanner finds the end of the file.
-    scanner: Option<FormFileScanner>,
+    form_file_scanner: Option<FormFileScanner>,
     min_form_file_size: u64,
     is_eof: bool,
     progress: BodyProgress,
@@ -213,7 +213,7 @@ where
             bytes_read: 0,
             unread_frame_data: Bytes::new(),
             decoder,
-            scanner: None,
+            form_file_scanner: None,
             min_form_file_size: 0,
             is_eof: false,
             progress: BodyProgress::default(),
@@ -256,7 +256,7 @@ where
         let frame_future = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
         let frame = self
             .slow_client_guard
-            .wait(self.progress.unless_evicted(frame_future))
+            .wait_for_data(self.progress.unless_evicted(frame_future))
             .await
             .flatten();
         match frame.ok_or(SourceError::TimedOut)? {
@@ -264,9 +264,9 @@ where
                 if let Ok(data) = frame.into_data() {
                     self.slow_client_guard.record_received(data.len());
                     self.unread_frame_data = data;
-                    if let Some(scanner) = &mut self.scanner {
+                    if let Some(scanner) = &mut self.form_file_scanner {
                         self.unread_frame_data = scanner.push(&self.unread_frame_data);
-                        self.size = self.size.min(scanner.size().unwrap_or(u64::MAX));
+                        self.size = self.size.min(scanner.file_size().unwrap_or(u64::MAX));
                     }
                 }
                 Ok(())
@@ -339,7 +339,7 @@ fn framing_to_source_error(error: FramingError) -> SourceError {
 }
 
 #[async_trait::async_trait]
-impl<B> Source for BodySource<B>
+impl<B> ObjectSource for BodySource<B>
 where
     B: Body<Data = Bytes> + Unpin + Send,
 {
@@ -348,12 +348,12 @@ where
     }
 
     fn is_size_exact(&self) -> bool {
-        self.scanner
+        self.form_file_scanner
             .as_ref()
-            .is_none_or(|scanner| scanner.size().is_some())
+            .is_none_or(|scanner| scanner.file_size().is_some())
     }
 
-    async fn ready(&mut self) -> Result<(), SourceError> {
+    async fn wait_for_data(&mut self) -> Result<(), SourceError> {
         if self.bytes_read < self.size {
             self.wait_for_available_bytes().await?;
         }
@@ -378,7 +378,9 @@ where
         let (output, _) = buffer.split_at_mut(data.len());
         output.copy_from_slice(&data);
         if let Some(decoder) = &mut self.decoder {
-            decoder.consume(output).map_err(framing_to_source_error)?;
+            decoder
+                .consume_data(output)
+                .map_err(framing_to_source_error)?;
         }
         if let Some(hashers) = &mut self.hashers {
             hashers.update(output);
@@ -570,9 +572,9 @@ mod tests {
 
     #[tokio::test]
     async fn trailing_checksum_is_verified() {
-        let read_body = |trailer: &str, announced_trailer: &str| {
-            let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer}\r\n\r\n");
-            let digests = expected_digests(&[("x-amz-trailer", announced_trailer)]);
+        let read_body = |trailer_line: &str, declared_trailer_name: &str| {
+            let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer_line}\r\n\r\n");
+            let digests = expected_digests(&[("x-amz-trailer", declared_trailer_name)]);
             read_all_and_finish(BodySource::new(
                 body_from_frames(&[&text]),
                 11,

@@ -5,7 +5,7 @@
 
 mod rules;
 
-pub use rules::{CORS_DOCUMENT, CorsRules, validate_cors_config};
+pub use rules::{CORS_DOCUMENT_NAME, CorsRules, validate_cors_config};
 
 use crate::errors::{self, Rejection, custom_rejection};
 use crate::request::host;
@@ -49,7 +49,7 @@ pub struct CorsHandler {
 }
 
 /// The parts of a request that determine its response's CORS headers.
-pub struct CorsRequest {
+pub struct CorsRequestFields {
     bucket: BucketName,
     origin: Option<HeaderValue>,
     method: Method,
@@ -95,7 +95,7 @@ impl CorsHandler {
         let Some((bucket, _)) = bucket_and_path else {
             return Err(cors_not_enabled_error());
         };
-        let build_response = |rules: Option<Arc<CorsRules>>| {
+        let build_preflight_response = |rules: Option<Arc<CorsRules>>| {
             let rules = rules.ok_or_else(cors_not_enabled_error)?;
             let matched_rule = rules.find_matching_rule(
                 origin.to_str().unwrap_or_default(),
@@ -120,9 +120,9 @@ impl CorsHandler {
             .last_refresh_at
             .lock()
             .is_some_and(|refreshed_at| refreshed_at.elapsed() < RULES_MAX_AGE);
-        let cached_response = build_response(self.rules_for_bucket(&bucket));
-        if are_rules_fresh && cached_response.is_ok() {
-            return cached_response;
+        let result_from_cached_rules = build_preflight_response(self.rules_for_bucket(&bucket));
+        if are_rules_fresh && result_from_cached_rules.is_ok() {
+            return result_from_cached_rules;
         }
         // The cached rules are old, or they reject the request. Refresh the rules, because they may
         // have just changed.
@@ -130,11 +130,11 @@ impl CorsHandler {
         match self.config_refresher.refresh().await {
             Ok(_) => {
                 *self.last_refresh_at.lock() = Some(started_at);
-                build_response(self.rules_for_bucket(&bucket))
+                build_preflight_response(self.rules_for_bucket(&bucket))
             }
             // The refresh failed, so use the cached rules if they allow the request. This is safe,
             // because the request that follows the preflight is still authorized as usual.
-            Err(error) => cached_response.map_err(|_| error.into()),
+            Err(error) => result_from_cached_rules.map_err(|_| error.into()),
         }
     }
 
@@ -144,7 +144,7 @@ impl CorsHandler {
     /// As a fast path, also returns `None` if the request has no `Origin` and no bucket can have
     /// CORS rules. The rules are stored in a bucket's settings, so this is the case when no bucket
     /// has settings.
-    pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
+    pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequestFields> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
         }
@@ -153,7 +153,7 @@ impl CorsHandler {
             &parts.uri,
             self.virtual_host_domain.as_deref(),
         )?;
-        Some(CorsRequest {
+        Some(CorsRequestFields {
             bucket,
             origin: parts.headers.get(ORIGIN).cloned(),
             method: parts.method.clone(),
@@ -162,7 +162,7 @@ impl CorsHandler {
 
     /// Adds CORS headers to a response if one of the bucket's rules matches the request's origin
     /// and method. Error responses get the headers too.
-    pub fn add_headers(&self, request: &CorsRequest, response_headers: &mut HeaderMap) {
+    pub fn add_headers(&self, request: &CorsRequestFields, response_headers: &mut HeaderMap) {
         let Some(rules) = self.rules_for_bucket(&request.bucket) else {
             return;
         };
@@ -236,11 +236,11 @@ mod tests {
 
     #[test]
     fn too_many_requested_headers_are_rejected() {
-        let parse_headers = |count: usize| {
+        let parse_headers = |header_count: usize| {
             let mut headers = HeaderMap::new();
             headers.insert(
                 ACCESS_CONTROL_REQUEST_HEADERS,
-                vec!["X-A"; count].join(",").parse().unwrap(),
+                vec!["X-A"; header_count].join(",").parse().unwrap(),
             );
             parse_requested_header_names(&headers)
         };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 
 /// Key of the CORS XML in `BucketSettings::documents`.
-pub const CORS_DOCUMENT: &str = "cors";
+pub const CORS_DOCUMENT_NAME: &str = "cors";
 
 const RULES_MAX: usize = 100;
 const RULE_ID_CHARS_MAX: usize = 255;
@@ -42,14 +42,14 @@ pub struct RuleMatch<'a> {
 impl CorsRules {
     /// Returns a bucket's rules, if it has any.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
-        let text = settings.documents.get(CORS_DOCUMENT)?;
-        Some(settings.parsed_cache.get_or_init(|| Self::parse(text)))
+        let cors_xml = settings.documents.get(CORS_DOCUMENT_NAME)?;
+        Some(settings.parsed_cache.get_or_init(|| Self::parse(cors_xml)))
     }
 
     /// Parses a stored CORS document. An unparsable document yields no rules, and so allows
     /// nothing.
-    fn parse(text: &str) -> Self {
-        let config = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
+    fn parse(cors_xml: &str) -> Self {
+        let config = CORSConfiguration::deserialize(&mut Deserializer::new(cors_xml.as_bytes()));
         let rules = config.map(|config| config.cors_rules).unwrap_or_default();
         Self(rules.into_iter().map(ParsedRule::new).collect())
     }
@@ -59,7 +59,7 @@ impl CorsRules {
         &self,
         origin: &str,
         method: &str,
-        header_names: &[String],
+        requested_header_names: &[String],
     ) -> Option<RuleMatch<'_>> {
         self.0.iter().find_map(|rule| {
             let CORSRule {
@@ -78,7 +78,7 @@ impl CorsRules {
             let is_match = allowed_methods
                 .iter()
                 .any(|allowed_method| allowed_method == method)
-                && header_names.iter().all(is_header_allowed);
+                && requested_header_names.iter().all(is_header_allowed);
             is_match.then_some(RuleMatch {
                 rule,
                 is_wildcard_origin: origin_pattern == WILDCARD,
@@ -208,16 +208,16 @@ pub fn validate_cors_config(config: &CORSConfiguration) -> Result<(), Rejection>
                 ));
             }
         }
-        for name in rule.expose_headers.iter().flatten() {
-            if name.contains('*') {
+        for header_name in rule.expose_headers.iter().flatten() {
+            if header_name.contains('*') {
                 let hint = "We currently do not support wildcard for ExposeHeader.";
                 return invalid_request_error(format!(
-                    "ExposeHeader \"{name}\" contains wildcard. {hint}"
+                    "ExposeHeader \"{header_name}\" contains wildcard. {hint}"
                 ));
             }
-            if name.parse::<HeaderName>().is_err() {
+            if header_name.parse::<HeaderName>().is_err() {
                 return invalid_request_error(format!(
-                    "ExposeHeader \"{name}\" contains invalid character."
+                    "ExposeHeader \"{header_name}\" contains invalid character."
                 ));
             }
         }
@@ -261,7 +261,7 @@ mod tests {
             ),
             cors_rule(&["*"], &["GET"], &[]),
         ]);
-        let response_headers = |origin: &str, method, requested_headers: &[&str]| {
+        let cors_headers_for = |origin: &str, method, requested_headers: &[&str]| {
             let mut headers = HeaderMap::new();
             rules
                 .find_matching_rule(origin, method, &to_strings(requested_headers))?
@@ -270,7 +270,7 @@ mod tests {
         };
         let page_origin = "https://a.example.com";
         let put_headers =
-            response_headers(page_origin, "PUT", &["x-amz-date", "content-type"]).unwrap();
+            cors_headers_for(page_origin, "PUT", &["x-amz-date", "content-type"]).unwrap();
         for (name, value) in [
             (ACCESS_CONTROL_ALLOW_ORIGIN, page_origin),
             (ACCESS_CONTROL_ALLOW_METHODS, "GET, PUT"),
@@ -280,7 +280,7 @@ mod tests {
             assert_eq!(put_headers[&name], value, "{name}");
         }
         assert_eq!(put_headers[ACCESS_CONTROL_ALLOW_CREDENTIALS], "true");
-        let get_headers = response_headers("http://other", "GET", &[]).unwrap();
+        let get_headers = cors_headers_for("http://other", "GET", &[]).unwrap();
         assert_eq!(get_headers[ACCESS_CONTROL_ALLOW_ORIGIN], "*");
         assert!(!get_headers.contains_key(ACCESS_CONTROL_ALLOW_CREDENTIALS));
         for (origin, method, requested_headers) in [
@@ -291,7 +291,7 @@ mod tests {
             (page_origin, "PUT", &["authorization"]),
         ] {
             assert!(
-                response_headers(origin, method, requested_headers).is_none(),
+                cors_headers_for(origin, method, requested_headers).is_none(),
                 "{origin} {method}"
             );
         }
@@ -331,7 +331,7 @@ mod tests {
             ]),
             None
         );
-        for (config, expected_code, expected_message) in [
+        for (rule_configs, expected_code, expected_message_part) in [
             (vec![], "MalformedXML", "well-formed"),
             (
                 vec![cors_rule(&["*"], &[], &[])],
@@ -375,9 +375,9 @@ mod tests {
                 "255",
             ),
         ] {
-            let (actual_code, message) = validation_error(config).unwrap();
+            let (actual_code, message) = validation_error(rule_configs).unwrap();
             assert!(
-                actual_code == expected_code && message.contains(expected_message),
+                actual_code == expected_code && message.contains(expected_message_part),
                 "{actual_code}: {message}"
             );
         }

@@ -25,7 +25,7 @@ use tenfour_types::{BucketName, ObjectKey, VersionRef};
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
     config_refresher: ConfigRefresher,
-    key_usage: KeyUsageRecorder,
+    key_usage_recorder: KeyUsageRecorder,
 }
 
 /// A request's operation, and the object and version that it addresses.
@@ -36,11 +36,11 @@ struct RequestedOperation<'a> {
 }
 
 impl AccessCheck {
-    pub fn new(backend: Arc<dyn Backend>, key_usage: KeyUsageRecorder) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, key_usage_recorder: KeyUsageRecorder) -> Self {
         Self {
             config_refresher: ConfigRefresher::new(backend.clone()),
             backend,
-            key_usage,
+            key_usage_recorder,
         }
     }
 
@@ -94,7 +94,7 @@ impl AccessCheck {
 impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
-        self.key_usage.record_use(&requester, "s3");
+        self.key_usage_recorder.record_use(&requester, "s3");
         // Authorize with the headers that the client sent. `context` holds the request as
         // normalized for the S3 library (`s3s`), which lacks some headers that will be stored with
         // the object.
@@ -104,13 +104,13 @@ impl S3Access for AccessCheck {
         host::reject_misparsed_list_objects(operation_name, context.headers(), context.uri())
             .map_err(to_s3_error)?;
         reject_unknown_subresource(operation_name, context.uri().query()).map_err(to_s3_error)?;
-        let Some(bucket) = context.s3_path().get_bucket_name() else {
+        let Some(bucket_name) = context.s3_path().get_bucket_name() else {
             return Ok(());
         };
         if operation_name == "CreateBucket" {
             return Ok(());
         }
-        let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
+        let bucket = parse_bucket_name(bucket_name).map_err(to_s3_error)?;
         let headers = original_headers
             .as_ref()
             .unwrap_or_else(|| context.headers());
@@ -154,14 +154,14 @@ impl S3Access for AccessCheck {
             ),
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
-        let version = version_id.and_then(|version| version.parse().ok());
+        let version_id = version_id.and_then(|version| version.parse().ok());
         let access_request = self
             .authorize_with_refresh(
                 access_request,
                 &RequestedOperation {
                     operation_name,
                     key,
-                    version,
+                    version: version_id,
                 },
             )
             .await

@@ -44,7 +44,7 @@ fn lookup_secret_key(config: &Config, access_key: &str) -> Option<SecretKey> {
             .enabled
             .then(|| SecretKey::from(user.secret_key.clone())),
         None if sessions::is_session_access_key(access_key) => sessions::session_keyring(config)
-            .map(|keyring| SecretKey::from(keyring.secret_key(access_key))),
+            .map(|keyring| SecretKey::from(keyring.derive_secret_key(access_key))),
         None => None,
     }
 }

@@ -33,7 +33,7 @@ const FIELDS_MAX: usize = 100;
 /// lenient than RFC 2046, which allows 72 bytes.
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// The variable in field values that is replaced with the uploaded file's name.
-const FILE_NAME_PLACEHOLDER: &str = "${filename}";
+const FILE_NAME_VARIABLE: &str = "${filename}";
 
 /// The form fields that precede the file, keyed by lower-case name. If a field is repeated, the
 /// last value wins.
@@ -71,11 +71,12 @@ pub async fn receive_fields(
     progress: &BodyProgress,
     peer: &UnauthenticatedPeer,
 ) -> Result<FormUpload, Rejection> {
-    let (mut bytes, mut slow_client_guard) = (Vec::new(), SlowClientGuard::for_object_data());
+    let (mut received_bytes, mut slow_client_guard) =
+        (Vec::new(), SlowClientGuard::for_object_data());
     for read_limit in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
-        while bytes.len() < read_limit && !body.is_end_stream() {
+        while received_bytes.len() < read_limit && !body.is_end_stream() {
             let frame = slow_client_guard
-                .wait(progress.unless_evicted(body.frame()))
+                .wait_for_data(progress.unless_evicted(body.frame()))
                 .await
                 .flatten()
                 .ok_or(SourceError::TimedOut)?;
@@ -83,7 +84,7 @@ pub async fn receive_fields(
             let data = frame.into_data().unwrap_or_default();
             slow_client_guard.record_received(data.len());
             peer.mark_active();
-            bytes.extend_from_slice(&data);
+            received_bytes.extend_from_slice(&data);
         }
         if body.is_end_stream() {
             progress.mark_drained();
@@ -91,11 +92,11 @@ pub async fn receive_fields(
         if let Some(ParsedForm {
             boundary,
             fields,
-            file,
-        }) = ParsedForm::parse(&bytes)
+            remaining_input,
+        }) = ParsedForm::parse(&received_bytes)
         {
             let mut scanner = FormFileScanner::new(boundary);
-            let initial_data = scanner.push(file);
+            let initial_data = scanner.push(remaining_input);
             return Ok(FormUpload {
                 fields,
                 file: FormFile {
@@ -136,7 +137,7 @@ pub struct ParsedForm<'a> {
     pub fields: FormFields,
     /// The rest of the input, starting at the first byte of the file. It may also contain the
     /// closing boundary.
-    pub file: &'a [u8],
+    pub remaining_input: &'a [u8],
 }
 
 impl<'a> ParsedForm<'a> {
@@ -164,7 +165,7 @@ impl<'a> ParsedForm<'a> {
                 return Some(Self {
                     boundary,
                     fields,
-                    file: content,
+                    remaining_input: content,
                 });
             }
             let (value, remainder) = split_once(content, &part_separator)?;
@@ -177,15 +178,15 @@ impl<'a> ParsedForm<'a> {
 
 /// Substitutes `${filename}` in all fields. Returns `None` if the result would be too large.
 fn substitute_file_name(mut fields: FormFields, file_name: &str) -> Option<FormFields> {
-    let placeholder_count: usize = fields
+    let variable_count: usize = fields
         .values()
-        .map(|value| value.matches(FILE_NAME_PLACEHOLDER).count())
+        .map(|value| value.matches(FILE_NAME_VARIABLE).count())
         .sum();
-    if placeholder_count * file_name.len() > FIELDS_BYTES_MAX {
+    if variable_count * file_name.len() > FIELDS_BYTES_MAX {
         return None;
     }
     for value in fields.values_mut() {
-        *value = value.replace(FILE_NAME_PLACEHOLDER, file_name);
+        *value = value.replace(FILE_NAME_VARIABLE, file_name);
     }
     Some(fields)
 }
@@ -283,7 +284,7 @@ mod tests {
 
     #[test]
     fn all_client_filename_styles_are_parsed() {
-        for (file_disposition, expected) in [
+        for (file_disposition, expected_key) in [
             // The styles sent by .NET, Go, current browsers and old browsers.
             (
                 "name=file; filename=x.png; filename*=utf-8''x.png",
@@ -303,7 +304,7 @@ mod tests {
         ] {
             assert_eq!(
                 parsed_key(file_disposition).as_deref(),
-                Some(expected),
+                Some(expected_key),
                 "{file_disposition}"
             );
         }
@@ -319,7 +320,9 @@ mod tests {
     #[test]
     fn malformed_and_oversized_forms_are_rejected() {
         assert_eq!(
-            ParsedForm::parse(SAMPLE_FORM.as_bytes()).unwrap().file,
+            ParsedForm::parse(SAMPLE_FORM.as_bytes())
+                .unwrap()
+                .remaining_input,
             b"\r\n--\r\n--x--\r\n"
         );
         for prefix_len in 0..SAMPLE_FORM.find("name=\"file\"").unwrap() {
@@ -334,7 +337,7 @@ mod tests {
         assert_eq!(ParsedForm::parse(form_with_long_boundary.as_bytes()), None);
         let form_with_long_key = SAMPLE_FORM
             .replace("c d.png", &"n".repeat(1000))
-            .replace("a/", &FILE_NAME_PLACEHOLDER.repeat(1000));
+            .replace("a/", &FILE_NAME_VARIABLE.repeat(1000));
         assert_eq!(ParsedForm::parse(form_with_long_key.as_bytes()), None);
     }
 }

@@ -27,7 +27,7 @@ enum PolicyCondition {
     Field {
         name: String,
         value: String,
-        is_prefix: bool,
+        is_prefix_match: bool,
     },
     ContentLengthRange(u64, u64),
 }
@@ -36,10 +36,10 @@ enum PolicyCondition {
 /// form was posted to. Returns the allowed range of file sizes in bytes.
 pub fn enforce_policy(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
-    let Some(policy) = fields.get("policy") else {
+    let Some(encoded_policy) = fields.get("policy") else {
         return Ok(min_bytes..=max_bytes);
     };
-    let (expiration, conditions) = parse_policy(policy)?;
+    let (expiration, conditions) = parse_policy(encoded_policy)?;
     if OffsetDateTime::now_utc() >= expiration {
         return Err(access_denied_error("Policy expired."));
     }
@@ -52,21 +52,25 @@ pub fn enforce_policy(fields: &FormFields, bucket: &str) -> Result<RangeInclusiv
             PolicyCondition::Field {
                 name,
                 value,
-                is_prefix,
+                is_prefix_match,
             } => {
                 let actual_value = if name == "bucket" {
                     bucket
                 } else {
                     fields.get(name).map_or("", String::as_str)
                 };
-                let is_satisfied = if *is_prefix {
+                let is_satisfied = if *is_prefix_match {
                     actual_value.starts_with(value.as_str())
                 } else {
                     actual_value == value
                 };
                 if !is_satisfied {
                     let failed_condition = [
-                        if *is_prefix { "starts-with" } else { "eq" },
+                        if *is_prefix_match {
+                            "starts-with"
+                        } else {
+                            "eq"
+                        },
                         &format!("${name}"),
                         value,
                     ];
@@ -106,18 +110,18 @@ fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<PolicyCondi
         .and_then(dates::parse_iso);
     let expiration = expiration
         .ok_or_else(|| invalid_policy_error("'expiration' must be a date in ISO 8601 format."))?;
-    let condition_values = policy.get("conditions").and_then(Value::as_array);
-    let condition_values = condition_values
+    let condition_array = policy.get("conditions").and_then(Value::as_array);
+    let condition_values = condition_array
         .ok_or_else(|| invalid_policy_error("'conditions' must be a list."))?
         .iter();
-    let parse_entry = |condition_json| {
+    let parse_or_reject_condition = |condition_json| {
         parse_condition(condition_json)
             .ok_or_else(|| invalid_policy_error(&format!("Invalid condition: {condition_json}")))
     };
     Ok((
         expiration,
         condition_values
-            .map(parse_entry)
+            .map(parse_or_reject_condition)
             .collect::<Result<_, _>>()?,
     ))
 }
@@ -146,12 +150,12 @@ fn to_strict_json(json: &[u8]) -> Vec<u8> {
 }
 
 fn parse_condition(condition_json: &Value) -> Option<PolicyCondition> {
-    let field_condition = |name: &str, value, is_prefix| {
+    let field_condition = |name: &str, value, is_prefix_match| {
         let name = name.strip_prefix('$').unwrap_or(name).to_ascii_lowercase();
         Some(PolicyCondition::Field {
             name,
             value: scalar_to_string(value)?,
-            is_prefix,
+            is_prefix_match,
         })
     };
     if let Some(object) = condition_json.as_object() {

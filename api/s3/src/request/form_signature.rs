@@ -16,13 +16,13 @@ use tenfour_types::sigv4::{ALGORITHM, SigningKey};
 use time::{Duration, OffsetDateTime};
 
 /// Maximum age of a form's SigV4 signature, even if its policy expires later. Matches the S3 limit.
-const FORM_AGE_MAX: Duration = Duration::days(7);
+const SIGNATURE_AGE_MAX: Duration = Duration::days(7);
 
 /// Verifies a form's signature in constant time, and returns the signer. Returns the anonymous
 /// requester for an unsigned form.
 pub async fn authenticate_form(
     fields: &FormFields,
-    secret_provider: &impl S3Auth,
+    secret_key_provider: &impl S3Auth,
     rules: &RequestRules,
 ) -> Result<Requester, Rejection> {
     let has_any_field =
@@ -32,8 +32,8 @@ pub async fn authenticate_form(
         let signature =
             hex::decode(required_field(fields, "x-amz-signature")?.trim()).unwrap_or_default();
         let policy = required_field(fields, "policy")?;
-        let (access_key, credential_scope) = parse_credential(fields, rules)?;
-        let secret_key = fetch_secret_key(secret_provider, access_key).await?;
+        let (access_key, credential_scope) = parse_and_check_credential(fields, rules)?;
+        let secret_key = fetch_secret_key(secret_key_provider, access_key).await?;
         let signing_key =
             SigningKey::derive_for_scope(secret_key.expose(), &credential_scope.join("/"));
         let is_valid = signing_key.verify(policy.as_bytes(), &signature);
@@ -51,7 +51,7 @@ pub async fn authenticate_form(
             required_field(fields, "AWSAccessKeyId")?.trim(),
             required_field(fields, "policy")?,
         );
-        let secret_key = fetch_secret_key(secret_provider, access_key).await?;
+        let secret_key = fetch_secret_key(secret_key_provider, access_key).await?;
         let hmac_key = hmac::Key::new(
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
             secret_key.expose().as_bytes(),
@@ -88,7 +88,7 @@ pub fn required_field<'a>(fields: &'a FormFields, name: &str) -> Result<&'a str,
 
 /// Checks the algorithm, region and date of a SigV4 form. Returns its access key and the four
 /// components of its credential scope.
-fn parse_credential<'a>(
+fn parse_and_check_credential<'a>(
     fields: &'a FormFields,
     rules: &RequestRules,
 ) -> Result<(&'a str, [&'a str; 4]), Rejection> {
@@ -130,11 +130,11 @@ fn parse_credential<'a>(
     // The signing key is derived from the date in the credential (`credential_day`), so that date
     // must be recent too.
     let signing_key_date = dates::parse(&format!("{credential_day}T120000Z"));
-    let is_recent = |signed_at: OffsetDateTime, slack| {
-        (OffsetDateTime::now_utc() - signed_at).abs() <= FORM_AGE_MAX + slack
+    let is_recent = |timestamp: OffsetDateTime, extra_tolerance| {
+        (OffsetDateTime::now_utc() - timestamp).abs() <= SIGNATURE_AGE_MAX + extra_tolerance
     };
     if !is_recent(signed_at, Duration::ZERO)
-        || !signing_key_date.is_some_and(|signed_at| is_recent(signed_at, Duration::DAY))
+        || !signing_key_date.is_some_and(|key_date| is_recent(key_date, Duration::DAY))
     {
         let message =
             "The form's signature date differs from the server's time by more than seven days.";
@@ -147,10 +147,10 @@ fn parse_credential<'a>(
 }
 
 async fn fetch_secret_key(
-    secret_provider: &impl S3Auth,
+    secret_key_provider: &impl S3Auth,
     access_key: &str,
 ) -> Result<SecretKey, Rejection> {
-    let secret_key = secret_provider.get_secret_key(access_key).await;
+    let secret_key = secret_key_provider.get_secret_key(access_key).await;
     secret_key.map_err(|error| {
         errors::rejection(
             error.code().clone(),

@@ -94,7 +94,7 @@ pub fn admit_request(
     reject_duplicate_headers(&parts.headers)?;
     reject_s3_control(parts)?;
     let signature = classify_and_check_signature(parts, &query, rules)?;
-    hoisted::merge_query_headers(&mut parts.headers, &parts.method, &query, &signature)?;
+    hoisted::merge_hoisted_headers(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(request_context) = parts.extensions.get::<RequestContext>() {
         // Evaluate policy conditions on the canonical headers, because the operation will read
@@ -105,7 +105,7 @@ pub fn admit_request(
             canonical_parts
         });
         let effective_parts = canonicalized_parts.as_ref().unwrap_or(parts);
-        request_context.set_condition_source(HttpConditionSource::new(
+        request_context.set_condition_key_source(HttpConditionSource::new(
             effective_parts,
             &signature,
             request_context.is_tls,
@@ -225,11 +225,14 @@ fn carries_object_data(parts: &Parts, query: &Query, rules: &RequestRules) -> bo
 /// wrong with the name.
 pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
-    let name = path.split_once('/').map_or(path, |(name, _)| name);
-    if name.is_empty() || name.contains('%') || host::is_virtual_hosted(&parts.headers, rules) {
+    let bucket_name = path.split_once('/').map_or(path, |(name, _)| name);
+    if bucket_name.is_empty()
+        || bucket_name.contains('%')
+        || host::is_virtual_hosted(&parts.headers, rules)
+    {
         return Ok(());
     }
-    auth::parse_bucket_name(name).map(drop)
+    auth::parse_bucket_name(bucket_name).map(drop)
 }
 
 /// Whether the request sets up or controls an RDMA connection or transfer, rather than addressing a
@@ -268,14 +271,14 @@ fn parse_payload_info(
     body_len: Option<u64>,
 ) -> Result<PayloadInfo, Rejection> {
     let (framing, sha256) = parse_framing_and_sha256(headers)?;
-    let allows_chunked_encoding = match signature {
+    let is_chunked_encoding_allowed = match signature {
         SignatureKind::HeaderV4(_) => true,
         // An anonymous request may use unsigned chunks, because it has no payload signature that
         // they could bypass.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };
-    if framing != Framing::Plain && !allows_chunked_encoding {
+    if framing != Framing::Plain && !is_chunked_encoding_allowed {
         let message = "Chunked payloads must be authenticated by the Authorization header.";
         return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
@@ -327,7 +330,7 @@ fn parse_framing_and_sha256(headers: &HeaderMap) -> Result<(Framing, Option<[u8;
 mod tests {
     use super::super::signature::SigV2;
     use super::super::test_requests::{
-        admission_error_code, parts, request_rules, v4_authorization_header,
+        admission_error_code, request_parts, request_rules, v4_authorization_header,
     };
     use super::*;
 
@@ -342,7 +345,7 @@ mod tests {
                 .chain(headers.iter().copied())
                 .collect();
             admit_request(
-                &mut parts("PUT", "/b/k", &all_headers),
+                &mut request_parts("PUT", "/b/k", &all_headers),
                 &request_rules(SigV2::Off),
             )
             .map_err(|error| error.code().to_owned())
@@ -381,16 +384,16 @@ mod tests {
             .unwrap_err(),
             "InvalidArgument"
         );
-        let ecdsa_payload = "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD";
+        let ecdsa_payload_hash_type = "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD";
         assert_eq!(
             admit_put(&[
                 ("content-length", "5"),
-                ("x-amz-content-sha256", ecdsa_payload)
+                ("x-amz-content-sha256", ecdsa_payload_hash_type)
             ])
             .unwrap_err(),
             "NotImplemented"
         );
-        let post_request = parts(
+        let post_request = request_parts(
             "POST",
             "/b?delete",
             &[
@@ -404,12 +407,12 @@ mod tests {
         );
         let form_headers = [("content-type", "multipart/form-data; boundary=x")];
         assert_eq!(
-            admission_error_code(&parts("POST", "/b", &form_headers), SigV2::Off),
+            admission_error_code(&request_parts("POST", "/b", &form_headers), SigV2::Off),
             "MissingContentLength"
         );
         let form_headers = [form_headers[0], ("content-length", "6000000000")];
         assert_eq!(
-            admission_error_code(&parts("POST", "/b", &form_headers), SigV2::Off),
+            admission_error_code(&request_parts("POST", "/b", &form_headers), SigV2::Off),
             "EntityTooLarge"
         );
     }
@@ -417,7 +420,11 @@ mod tests {
     #[test]
     fn anonymous_requests_are_limited_to_object_operations() {
         let is_admitted = |method: &str, uri: &str, headers: &[(&str, &str)]| {
-            admit_request(&mut parts(method, uri, headers), &request_rules(SigV2::Off)).is_ok()
+            admit_request(
+                &mut request_parts(method, uri, headers),
+                &request_rules(SigV2::Off),
+            )
+            .is_ok()
         };
         assert!(
             is_admitted("GET", "/bucket?list-type=2", &[])
@@ -451,7 +458,10 @@ mod tests {
             ("DELETE", "/bucket/k"),
         ] {
             assert_eq!(
-                admission_error_code(&parts(method, uri, &[("content-length", "5")]), SigV2::Off),
+                admission_error_code(
+                    &request_parts(method, uri, &[("content-length", "5")]),
+                    SigV2::Off
+                ),
                 "AccessDenied",
                 "{method} {uri}"
             );
@@ -470,7 +480,7 @@ mod tests {
             .chain(headers.iter().copied())
             .collect();
             admit_request(
-                &mut parts(method, uri, &all_headers),
+                &mut request_parts(method, uri, &all_headers),
                 &request_rules(SigV2::Off),
             )
             .unwrap()

@@ -72,12 +72,12 @@ fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
-    let is_content_encoding =
+    let should_keep =
         |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
     encodings
         .split(',')
         .map(str::trim)
-        .filter(is_content_encoding)
+        .filter(should_keep)
         .collect::<Vec<_>>()
         .join(",")
 }
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn expected_owner_is_read_from_lowercase_query() {
-        let owners_from_query = |query: &str| {
+        let expected_owners_from_query = |query: &str| {
             let mut headers = HeaderMap::new();
             merge_amz_parameters(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
             let header_value = |name: &str| joined_header_values(&headers, name);
@@ -174,11 +174,11 @@ mod tests {
         };
         let owners_query = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
         assert_eq!(
-            owners_from_query(owners_query),
+            expected_owners_from_query(owners_query),
             [Some("1".to_owned()), Some("2".to_owned())]
         );
         assert_eq!(
-            owners_from_query("X-Amz-Expected-Bucket-Owner=1&x-amz-copy-source=b%2Fk"),
+            expected_owners_from_query("X-Amz-Expected-Bucket-Owner=1&x-amz-copy-source=b%2Fk"),
             [None, None]
         );
     }
@@ -239,8 +239,12 @@ mod tests {
                 .err()
                 .map(|error| error.code().to_owned())
         };
-        let assert_code = |name, value, expected: &str| {
-            assert_eq!(error_code(name, value).as_deref(), Some(expected), "{name}");
+        let assert_code = |name, value, expected_code: &str| {
+            assert_eq!(
+                error_code(name, value).as_deref(),
+                Some(expected_code),
+                "{name}"
+            );
         };
         assert_code("x-amz-website-redirect-location", "/", "NotImplemented");
         assert_code("x-amz-write-offset-bytes", "1", "NotImplemented");

@@ -33,7 +33,7 @@ const NON_HEADER_PARAMETERS: [&str; 12] = [
 
 /// Copies hoisted headers from `query` into `headers`. Which parameters count as headers depends on
 /// the kind of `signature`.
-pub fn merge_query_headers(
+pub fn merge_hoisted_headers(
     headers: &mut HeaderMap,
     method: &Method,
     query: &Query,

@@ -47,9 +47,10 @@ const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
 pub struct DomainError(String);
 
 /// Validates the configured domain, and returns it without surrounding whitespace.
-pub fn validate_domain(text: &str) -> Result<String, DomainError> {
-    let domain = text.trim();
-    SingleDomain::new(domain.trim_end_matches('.')).map_err(|_| DomainError(text.to_owned()))?;
+pub fn validate_domain(configured_domain: &str) -> Result<String, DomainError> {
+    let domain = configured_domain.trim();
+    SingleDomain::new(domain.trim_end_matches('.'))
+        .map_err(|_| DomainError(configured_domain.to_owned()))?;
     Ok(domain.to_owned())
 }
 
@@ -81,10 +82,10 @@ fn bucket_from_host(domain: &str, host: &str) -> Option<String> {
 
 /// Returns whether `host` is `domain` or a subdomain of it.
 fn is_within_domain(domain: &str, host: &str) -> bool {
-    let is_domain = host_name(domain)
+    let is_domain_itself = host_name(domain)
         .zip(host_name(host))
         .is_some_and(|(domain, host)| domain.eq_ignore_ascii_case(host));
-    is_domain || bucket_from_host(domain, host).is_some()
+    is_domain_itself || bucket_from_host(domain, host).is_some()
 }
 
 /// Returns whether the request names its bucket in the host.
@@ -203,7 +204,7 @@ impl BucketPrefixedHost {
     /// Splits `host` after the name of an existing bucket. Returns `None` if the host starts with
     /// no such name, or is within `domain`. Every dot is tried, because bucket names may contain
     /// dots.
-    fn find_existing_bucket(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
+    fn split_at_existing_bucket(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_within_domain(domain, host)) {
             return None;
         }
@@ -248,23 +249,23 @@ pub struct MisaddressedRequestHandler {
 }
 
 impl MisaddressedRequestHandler {
-    /// `builder` must already be configured to verify signatures.
+    /// `service_builder` must already be configured to verify signatures.
     pub fn new(
         backend: Arc<dyn Backend>,
         domain: Option<&String>,
-        mut builder: S3ServiceBuilder,
+        mut service_builder: S3ServiceBuilder,
     ) -> Self {
         let config_refresher = ConfigRefresher::new(backend.clone());
         let host_resolver = MisaddressedHostResolver {
             backend,
             domain: domain.cloned(),
         };
-        builder.set_host(host_resolver.clone());
-        builder.set_route(host_resolver.clone());
+        service_builder.set_host(host_resolver.clone());
+        service_builder.set_route(host_resolver.clone());
         Self {
             host_resolver,
             config_refresher,
-            rejecting_service: builder.build(),
+            rejecting_service: service_builder.build(),
         }
     }
 
@@ -290,16 +291,17 @@ impl MisaddressedRequestHandler {
         // - The request looks misaddressed. The bucket in its host may have been deleted.
         // - Parsed as path-style, the request would list, create or delete buckets. Its host may
         //   name a bucket that was just created.
-        if self.host_resolver.resolve(host).is_none() && !lists_creates_or_deletes_buckets(parts) {
+        if self.host_resolver.split_host(host).is_none() && !lists_creates_or_deletes_buckets(parts)
+        {
             return Ok(None);
         }
         self.config_refresher.refresh().await?;
         let prefixed_host = self
             .host_resolver
-            .resolve(host)
-            .filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
-        Ok(prefixed_host.map(|prefixed_host| RequestRules {
-            domain: Some(prefixed_host.parent_domain),
+            .split_host(host)
+            .filter(|prefixed_host| !is_path_style_delete_bucket(parts, &prefixed_host.bucket));
+        Ok(prefixed_host.map(|host| RequestRules {
+            domain: Some(host.parent_domain),
             ..rules.clone()
         }))
     }
@@ -312,7 +314,7 @@ impl MisaddressedRequestHandler {
 ///
 /// The client may instead have meant to delete an object that has the bucket's name. No data is
 /// lost in that case, because DeleteBucket fails unless the bucket is empty.
-fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
+fn is_path_style_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
 }
@@ -331,8 +333,8 @@ struct MisaddressedHostResolver {
 }
 
 impl MisaddressedHostResolver {
-    fn resolve(&self, host: &str) -> Option<BucketPrefixedHost> {
-        BucketPrefixedHost::find_existing_bucket(
+    fn split_host(&self, host: &str) -> Option<BucketPrefixedHost> {
+        BucketPrefixedHost::split_at_existing_bucket(
             host,
             self.domain.as_deref(),
             &self.backend.config(),
@@ -344,7 +346,7 @@ impl MisaddressedHostResolver {
 impl S3Host for MisaddressedHostResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let virtual_host = VirtualHost::new(host);
-        Ok(match self.resolve(host) {
+        Ok(match self.split_host(host) {
             Some(prefixed_host) => virtual_host.with_bucket(prefixed_host.bucket.to_string()),
             None => virtual_host,
         })
@@ -358,7 +360,7 @@ impl S3Route for MisaddressedHostResolver {
         true
     }
 
-    /// Lets any signed request through to `call`, which rejects it.
+    /// Lets any signed request through to `request`, which rejects it.
     ///
     /// The gateway verifies browser forms itself, so s3s has no credentials for them. A form's
     /// signer is found in the request's extensions instead.
@@ -386,7 +388,7 @@ impl S3Route for MisaddressedHostResolver {
             )
         };
         Err(to_s3_error(
-            self.resolve(host)
+            self.split_host(host)
                 .map_or_else(no_such_bucket_error, |prefixed_host| {
                     prefixed_host.to_misaddressed_error(host_name(host).unwrap_or(host))
                 }),
@@ -442,10 +444,10 @@ mod tests {
     #[test]
     fn bucket_prefix_of_host_is_detected() {
         let mut config = Config::default();
-        for (id, bucket_name) in (1..).zip(["photos", "photos.2026", "127", "localhost"]) {
+        for (bucket_id, bucket_name) in (1..).zip(["photos", "photos.2026", "127", "localhost"]) {
             let bucket_name = BucketName::new(bucket_name).unwrap();
             let bucket = Bucket {
-                id: BucketId(id),
+                id: BucketId(bucket_id),
                 name: bucket_name.clone(),
                 owner: "alice".into(),
                 created_ms: 0,
@@ -453,13 +455,15 @@ mod tests {
             };
             config.buckets.insert(bucket_name, bucket);
         }
-        let find = |host, domain| {
-            BucketPrefixedHost::find_existing_bucket(host, domain, &config).map(|prefixed_host| {
-                (
-                    prefixed_host.bucket.to_string(),
-                    prefixed_host.parent_domain,
-                )
-            })
+        let split_host = |host, domain| {
+            BucketPrefixedHost::split_at_existing_bucket(host, domain, &config).map(
+                |prefixed_host| {
+                    (
+                        prefixed_host.bucket.to_string(),
+                        prefixed_host.parent_domain,
+                    )
+                },
+            )
         };
         let expected_match = || Some(("photos".to_owned(), "store.lan".to_owned()));
         for host in [
@@ -467,26 +471,30 @@ mod tests {
             "Photos.Store.LAN:9000",
             "photos.store.lan.",
         ] {
-            assert_eq!(find(host, None), expected_match(), "{host}");
-            assert_eq!(find(host, Some("s3.example")), expected_match(), "{host}");
+            assert_eq!(split_host(host, None), expected_match(), "{host}");
             assert_eq!(
-                find(host, Some("store.lan:80")),
+                split_host(host, Some("s3.example")),
+                expected_match(),
+                "{host}"
+            );
+            assert_eq!(
+                split_host(host, Some("store.lan:80")),
                 None,
                 "{host} is below the domain"
             );
             assert_eq!(
-                find(host, Some("Photos.store.lan")),
+                split_host(host, Some("Photos.store.lan")),
                 None,
                 "{host} is the domain"
             );
         }
         config.buckets.remove(&BucketName::new("photos").unwrap());
-        let find = |host| {
-            BucketPrefixedHost::find_existing_bucket(host, None, &config)
+        let bucket_in_host = |host| {
+            BucketPrefixedHost::split_at_existing_bucket(host, None, &config)
                 .map(|prefixed_host| prefixed_host.bucket.to_string())
         };
         assert_eq!(
-            find("photos.2026.store.lan").as_deref(),
+            bucket_in_host("photos.2026.store.lan").as_deref(),
             Some("photos.2026")
         );
         for host in [
@@ -498,7 +506,7 @@ mod tests {
             "",
             ":1",
         ] {
-            assert_eq!(find(host), None, "{host}");
+            assert_eq!(bucket_in_host(host), None, "{host}");
         }
     }
 }

@@ -19,7 +19,7 @@ use tenfour_types::native::Retry;
 
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-amz-security-token");
 /// Query parameter that carries the token in SigV4 presigned URLs.
-const TOKEN_V4_PARAMETER: &str = "X-Amz-Security-Token";
+const SIGV4_TOKEN_PARAMETER: &str = "X-Amz-Security-Token";
 
 /// Verifies the request's session token, if any, and stores the session in the request's
 /// extensions.
@@ -38,7 +38,7 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
     let sigv2_query_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidate_tokens = [
         header_token,
-        query.get(TOKEN_V4_PARAMETER).map(str::to_owned),
+        query.get(SIGV4_TOKEN_PARAMETER).map(str::to_owned),
         sigv2_query_token.clone(),
     ];
     let mut nonempty_tokens = candidate_tokens

@@ -107,11 +107,11 @@ pub fn claimed_access_key(parts: &Parts, query: &Query) -> Option<String> {
     let access_key_from_credential =
         |credential: &str| Some(split_credential(credential)?.0.to_owned());
     match authorization {
-        Some(text) => match text.strip_prefix("AWS ") {
+        Some(authorization_header) => match authorization_header.strip_prefix("AWS ") {
             Some(v2_credentials) => v2_credentials
                 .rsplit_once(':')
                 .map(|(access_key, _)| access_key.to_owned()),
-            None => access_key_from_credential(credential_field(text)?),
+            None => access_key_from_credential(credential_field(authorization_header)?),
         },
         None => match query.get("X-Amz-Credential") {
             Some(credential) => access_key_from_credential(credential),
@@ -143,7 +143,7 @@ pub fn classify_and_check_signature(
              query string parameter or the Authorization header should be specified";
         return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
     }
-    if is_form(parts, query)? {
+    if detect_form_upload(parts, query)? {
         if authorization.is_some() || is_presigned_v4 || is_presigned_v2 {
             let message = "A POST form must be signed in its fields only, not in a header or the query \
                  string.";
@@ -157,9 +157,9 @@ pub fn classify_and_check_signature(
             S3ErrorCode::AccessDenied,
             "The Authorization header is empty.",
         )),
-        Some(text) if text.starts_with("AWS ") => {
+        Some(authorization_header) if authorization_header.starts_with("AWS ") => {
             check_sigv2(parts, query, rules.sigv2 == SigV2::On, "on")?;
-            if !text.contains(':') {
+            if !authorization_header.contains(':') {
                 let message =
                     "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
                 return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
@@ -167,8 +167,8 @@ pub fn classify_and_check_signature(
             check_clock_skew(&parts.headers, OffsetDateTime::now_utc())?;
             Ok(SignatureKind::HeaderV2)
         }
-        Some(text) => {
-            let authorization_v4 = parse_authorization(text).ok_or_else(|| {
+        Some(authorization_header) => {
+            let authorization_v4 = parse_authorization(authorization_header).ok_or_else(|| {
                 errors::rejection(
                     S3ErrorCode::AuthorizationHeaderMalformed,
                     "The authorization header that you provided is not valid.",
@@ -259,8 +259,8 @@ fn check_presigned_v4(
     query: &Query,
     rules: &RequestRules,
 ) -> Result<SignatureKind, Rejection> {
-    let signed_headers = query.get("X-Amz-SignedHeaders").unwrap_or_default();
-    let signed_headers: Vec<String> = signed_headers
+    let signed_header_list = query.get("X-Amz-SignedHeaders").unwrap_or_default();
+    let signed_headers: Vec<String> = signed_header_list
         .split(';')
         .map(str::to_ascii_lowercase)
         .collect();
@@ -350,19 +350,19 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
 /// requires. This is safe because the header itself is not signed.
 pub fn normalize_authorization(headers: &mut HeaderMap) {
     const FIELD_NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
-    let text = headers
+    let original_text = headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
     let [Some(credential), Some(signed_headers), Some(signature)] =
-        FIELD_NAMES.map(|name| authorization_field(text, name))
+        FIELD_NAMES.map(|name| authorization_field(original_text, name))
     else {
         return;
     };
     let normalized_text = format!(
         "AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed_headers}, Signature={signature}"
     );
-    if normalized_text != text
+    if normalized_text != original_text
         && let Ok(normalized_value) = HeaderValue::try_from(normalized_text)
     {
         headers.insert(header::AUTHORIZATION, normalized_value);
@@ -370,19 +370,19 @@ pub fn normalize_authorization(headers: &mut HeaderMap) {
 }
 
 fn check_credential_scope(
-    scope: &str,
+    credential_scope: &str,
     rules: &RequestRules,
     is_region_discovery: bool,
     error_code: S3ErrorCode,
     signature_location: &str,
 ) -> Result<(), Rejection> {
-    if scope.split('/').nth(2) != Some("s3") {
+    if credential_scope.split('/').nth(2) != Some("s3") {
         let message = format!(
             "The authorization {signature_location} is malformed; the service must be 's3'."
         );
         return Err(errors::rejection(error_code, message));
     }
-    match scope.split('/').nth(1) {
+    match credential_scope.split('/').nth(1) {
         Some(region)
             if region == rules.region || is_region_discovery && region == DEFAULT_REGION =>
         {
@@ -412,18 +412,18 @@ fn check_required_headers_signed(
 ) -> Result<(), Rejection> {
     // Use a set to avoid quadratic time: a request may list thousands of signed header names.
     let signed_headers: HashSet<&str> = signed_headers.iter().map(String::as_str).collect();
-    let is_signed = |name: &str| signed_headers.contains(name);
+    let is_header_signed = |name: &str| signed_headers.contains(name);
     let unsigned_header = headers
         .keys()
         .map(header::HeaderName::as_str)
         .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO_HEADER)
-        .find(|name| *name != "x-amz-content-sha256" && !is_signed(name));
+        .find(|name| *name != "x-amz-content-sha256" && !is_header_signed(name));
     if let Some(name) = unsigned_header {
         let message =
             format!("There were headers present in the request which were not signed: {name}");
         return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     }
-    if !signed_headers.is_empty() && !is_signed("host") {
+    if !signed_headers.is_empty() && !is_header_signed("host") {
         let message = "The Host header must be among the signed headers.";
         return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     }
@@ -446,21 +446,21 @@ fn credential_field(authorization_header: &str) -> Option<&str> {
 }
 
 fn parse_authorization(authorization_header: &str) -> Option<AuthorizationV4> {
-    let field = |name: &str| authorization_field(authorization_header, name);
+    let get_field = |name: &str| authorization_field(authorization_header, name);
     let (_, scope) = split_credential(credential_field(authorization_header)?)?;
     Some(AuthorizationV4 {
         credential_scope: scope.to_owned(),
-        signed_headers: field("SignedHeaders")?
+        signed_headers: get_field("SignedHeaders")?
             .split(';')
             .map(str::to_ascii_lowercase)
             .collect(),
-        signature: field("Signature")?.to_owned(),
+        signature: get_field("Signature")?.to_owned(),
     })
 }
 
 /// Returns whether the request is a browser POST form. Fails if s3s and the gateway might disagree
 /// about that.
-fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
+fn detect_form_upload(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     let content_type = parts.headers.get(header::CONTENT_TYPE);
     // Parse as s3s does: a media type parameter may contain non-ASCII characters.
     let content_type = content_type.and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
@@ -472,8 +472,8 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
         return Ok(false);
     }
     // s3s ignores a media type's `+suffix`, so it would take `multipart/form-data+xml` for a form.
-    let is_form_for_s3s = media_type.split('+').next() == Some("multipart/form-data");
-    if query.has("uploads") && !is_form_for_s3s {
+    let s3s_treats_as_form = media_type.split('+').next() == Some("multipart/form-data");
+    if query.has("uploads") && !s3s_treats_as_form {
         return Ok(false);
     }
     if media_type != "multipart/form-data" {
@@ -487,7 +487,7 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
 mod tests {
     use super::super::guard::admit_request;
     use super::super::test_requests::{
-        admission_error_code, parts, request_rules, v4_authorization_header,
+        admission_error_code, request_parts, request_rules, v4_authorization_header,
     };
     use super::*;
 
@@ -505,43 +505,47 @@ mod tests {
         ];
         assert!(
             admit_request(
-                &mut parts("PUT", "/b/k", &base_headers),
+                &mut request_parts("PUT", "/b/k", &base_headers),
                 &request_rules(SigV2::Presigned)
             )
             .is_ok()
         );
-        for extra_header in ["x-amz-acl", "x-amz-copy-source", "x-amz-meta-a"] {
+        for extra_header_name in ["x-amz-acl", "x-amz-copy-source", "x-amz-meta-a"] {
             let headers: Vec<_> = base_headers
                 .iter()
                 .copied()
-                .chain([(extra_header, "v")])
+                .chain([(extra_header_name, "v")])
                 .collect();
             assert_eq!(
-                admission_error_code(&parts("PUT", "/b/k", &headers), SigV2::Presigned),
+                admission_error_code(&request_parts("PUT", "/b/k", &headers), SigV2::Presigned),
                 "AccessDenied",
-                "{extra_header}"
+                "{extra_header_name}"
             );
             let uri = "/b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host&X-Amz-Signature=ab";
             assert!(
                 admit_request(
-                    &mut parts("PUT", uri, &[("content-length", "1")]),
+                    &mut request_parts("PUT", uri, &[("content-length", "1")]),
                     &request_rules(SigV2::Off)
                 )
                 .is_ok()
             );
             assert_eq!(
                 admission_error_code(
-                    &parts("PUT", uri, &[("content-length", "1"), (extra_header, "v")]),
+                    &request_parts(
+                        "PUT",
+                        uri,
+                        &[("content-length", "1"), (extra_header_name, "v")]
+                    ),
                     SigV2::Presigned
                 ),
                 "AccessDenied"
             );
             assert!(
                 admit_request(
-                    &mut parts(
+                    &mut request_parts(
                         "PUT",
-                        &uri.replace("=host", &format!("=host%3B{extra_header}")),
-                        &[("content-length", "1"), (extra_header, "v")]
+                        &uri.replace("=host", &format!("=host%3B{extra_header_name}")),
+                        &[("content-length", "1"), (extra_header_name, "v")]
                     ),
                     &request_rules(SigV2::Off)
                 )
@@ -555,7 +559,7 @@ mod tests {
         let authorization_header = v4_authorization_header("x-amz-date");
         assert_eq!(
             admission_error_code(
-                &parts(
+                &request_parts(
                     "GET",
                     "/b",
                     &[
@@ -570,7 +574,7 @@ mod tests {
         let wrong_region_authorization =
             v4_authorization_header("host").replace("us-east-1", "eu-west-1");
         let error = admit_request(
-            &mut parts(
+            &mut request_parts(
                 "GET",
                 "/b",
                 &[("authorization", &wrong_region_authorization)],
@@ -587,7 +591,7 @@ mod tests {
         let v4_authorization = v4_authorization_header("host");
         assert_eq!(
             admission_error_code(
-                &parts(
+                &request_parts(
                     "GET",
                     "/b?Signature=x&AWSAccessKeyId=y",
                     &[("authorization", &v4_authorization)]
@@ -598,7 +602,7 @@ mod tests {
         );
         assert_eq!(
             admission_error_code(
-                &parts(
+                &request_parts(
                     "GET",
                     "/b",
                     &[
@@ -612,14 +616,14 @@ mod tests {
         );
         assert_eq!(
             admission_error_code(
-                &parts("GET", "/b", &[("authorization", "Basic abc")]),
+                &request_parts("GET", "/b", &[("authorization", "Basic abc")]),
                 SigV2::On
             ),
             "AuthorizationHeaderMalformed"
         );
         assert_eq!(
             admission_error_code(
-                &parts(
+                &request_parts(
                     "GET",
                     "/b",
                     &[
@@ -635,7 +639,8 @@ mod tests {
 
     #[test]
     fn sigv2_is_accepted_only_where_enabled() {
-        let presigned_request = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
+        let presigned_request =
+            request_parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
         assert_eq!(
             admission_error_code(&presigned_request, SigV2::Off),
             "InvalidRequest"
@@ -651,7 +656,7 @@ mod tests {
         );
         let current_http_date = crate::response::headers::http_date(tenfour_ops::now_ms());
         let request_with_date = |date: &str| {
-            parts(
+            request_parts(
                 "GET",
                 "/b/k",
                 &[("authorization", "AWS AK:sig"), ("date", date)],
@@ -684,22 +689,26 @@ mod tests {
         let duplicate_parameter_uri =
             "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
         assert_eq!(
-            admission_error_code(&parts("GET", duplicate_parameter_uri, &[]), SigV2::On),
+            admission_error_code(
+                &request_parts("GET", duplicate_parameter_uri, &[]),
+                SigV2::On
+            ),
             "InvalidArgument"
         );
     }
 
     #[test]
     fn sigv2_dates_are_parsed() {
-        let timestamp = |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
+        let parse_unix_timestamp =
+            |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
         for text in [
             "Sun, 06 Nov 1994 08:49:37 GMT",
             "Sun, 06 Nov 1994 08:49:37 +0000",
             "19941106T084937Z",
         ] {
-            assert_eq!(timestamp(text), Some(784_111_777), "{text}");
+            assert_eq!(parse_unix_timestamp(text), Some(784_111_777), "{text}");
         }
-        assert_eq!(timestamp(""), None);
+        assert_eq!(parse_unix_timestamp(""), None);
     }
 
     #[test]
@@ -710,7 +719,7 @@ mod tests {
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            let mut parts = parts("GET", "/b/k", &all_headers);
+            let mut parts = request_parts("GET", "/b/k", &all_headers);
             let signature = classify_and_check_signature(
                 &parts,
                 &Query::parse(None).unwrap(),
@@ -749,7 +758,7 @@ mod tests {
                 .into_iter()
                 .chain(extra_headers.iter().copied())
                 .collect();
-            parts("POST", uri, &headers)
+            request_parts("POST", uri, &headers)
         };
         let form_admission = admit_request(
             &mut post_request("Multipart/Form-Data; boundary=x", "/b", &[]),
@@ -825,7 +834,7 @@ mod tests {
     #[test]
     fn scope_service_must_be_s3() {
         let sts_authorization = v4_authorization_header("host").replace("/s3/", "/sts/");
-        let sts_request = parts("GET", "/b", &[("authorization", &sts_authorization)]);
+        let sts_request = request_parts("GET", "/b", &[("authorization", &sts_authorization)]);
         assert_eq!(
             admission_error_code(&sts_request, SigV2::On),
             "AuthorizationHeaderMalformed"

@@ -77,7 +77,7 @@ pub fn reject_unknown_subresource(
         }
         _ => return Ok(()),
     };
-    let is_rejected = |(name, value): &(&str, &str)| match narrowing_parameters {
+    let should_reject = |(name, value): &(&str, &str)| match narrowing_parameters {
         _ if is_rdma_parameter(name) => true,
         // For reads, reject only subresource names without a value. A misrouted read is harmless,
         // and applications add parameters such as `session=17` to URLs.
@@ -94,7 +94,7 @@ pub fn reject_unknown_subresource(
         }
     };
     let query = Query::parse(query);
-    match query.iter().flat_map(Query::pairs).find(is_rejected) {
+    match query.iter().flat_map(Query::pairs).find(should_reject) {
         Some((name, _)) => {
             let message = format!(
                 "The query parameter '{name}' is misspelled, or names a subresource that is not \

@@ -13,12 +13,12 @@ pub(super) fn request_rules(sigv2: SigV2) -> RequestRules {
     }
 }
 
-pub(super) fn parts(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
-    let mut request = Request::builder().method(method).uri(uri);
+pub(super) fn request_parts(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
+    let mut request_builder = Request::builder().method(method).uri(uri);
     for (name, value) in headers {
-        request = request.header(*name, *value);
+        request_builder = request_builder.header(*name, *value);
     }
-    request.body(()).unwrap().into_parts().0
+    request_builder.body(()).unwrap().into_parts().0
 }
 
 pub(super) fn v4_authorization_header(signed_headers: &str) -> String {

@@ -9,7 +9,7 @@ use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use hyper::{HeaderMap, Method};
 use tenfour_ops::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER};
 use tenfour_ops::encryption::request_headers::{
-    BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
+    BUCKET_KEY_HEADER, ENCRYPTION_CONTEXT_HEADER, KMS_KEY_ID_HEADER, SSE_C_HEADERS,
 };
 
 /// An unsupported feature, as (header or element name, off value, description for the error
@@ -17,7 +17,7 @@ use tenfour_ops::encryption::request_headers::{
 /// value is rejected.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
-const EVENT_HOLD_FEATURE: &str = "An Object Lock event hold";
+const EVENT_HOLD_DESCRIPTION: &str = "An Object Lock event hold";
 
 const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
     (
@@ -28,7 +28,7 @@ const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
     (
         "x-amz-object-lock-event-hold",
         Some("OFF"),
-        EVENT_HOLD_FEATURE,
+        EVENT_HOLD_DESCRIPTION,
     ),
     ("x-amz-rename-source", None, "Renaming an object"),
     (
@@ -40,9 +40,9 @@ const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
 ];
 
 const UNSUPPORTED_ELEMENTS: [UnsupportedFeature; 3] = [
-    ("DefaultEventHold", None, EVENT_HOLD_FEATURE),
-    ("EventHold", Some("OFF"), EVENT_HOLD_FEATURE),
-    ("EventHoldDuration", None, EVENT_HOLD_FEATURE),
+    ("DefaultEventHold", None, EVENT_HOLD_DESCRIPTION),
+    ("EventHold", Some("OFF"), EVENT_HOLD_DESCRIPTION),
+    ("EventHoldDuration", None, EVENT_HOLD_DESCRIPTION),
 ];
 
 /// Prefixes of the headers for Object Lock, encryption and preconditions. Each prefix is paired
@@ -56,12 +56,12 @@ const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     (
         "x-amz-server-side-encryption-",
         &[
-            KEY_ID_HEADER,
-            CONTEXT_HEADER,
+            KMS_KEY_ID_HEADER,
+            ENCRYPTION_CONTEXT_HEADER,
             BUCKET_KEY_HEADER,
-            OBJECT_KEY_HEADERS.algorithm,
-            OBJECT_KEY_HEADERS.key,
-            OBJECT_KEY_HEADERS.md5,
+            SSE_C_HEADERS.algorithm,
+            SSE_C_HEADERS.key,
+            SSE_C_HEADERS.md5,
         ],
     ),
     (

@@ -39,7 +39,7 @@ where
         let mut copy_future = copy_future?;
         Some(match timeout(KEEPALIVE_INTERVAL, &mut copy_future).await {
             Ok(copy_result) => (
-                copy_result.map(|copy_result| late_response_body(&copy_result)),
+                copy_result.map(|copy_response| late_response_body(&copy_response)),
                 None,
             ),
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(copy_future)),
@@ -94,17 +94,17 @@ mod tests {
             _: S3Request<CopyObjectInput>,
         ) -> S3Result<S3Response<CopyObjectOutput>> {
             (&mut *self.0.lock().await).await.unwrap()?;
-            let result = Some(CopyObjectResult::default());
+            let copy_object_result = Some(CopyObjectResult::default());
             Ok(S3Response::new(CopyObjectOutput {
-                copy_object_result: result,
+                copy_object_result,
                 ..Default::default()
             }))
         }
     }
 
     async fn run_copy(max_wait: Duration, copy_result: S3Result<()>) -> (u16, String) {
-        let (sender, receiver) = oneshot::channel();
-        let service = S3ServiceBuilder::new(SlowCopyMock(Mutex::new(receiver))).build();
+        let (result_sender, result_receiver) = oneshot::channel();
+        let service = S3ServiceBuilder::new(SlowCopyMock(Mutex::new(result_receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
         let response_future = respond_to_copy(max_wait, async move { service.call(request).await });
@@ -120,10 +120,10 @@ mod tests {
                     .expect("the body should continue until the copy is done");
                 received_body.extend(frame.unwrap().into_data().unwrap());
             }
-            sender.send(copy_result).unwrap();
+            result_sender.send(copy_result).unwrap();
             early_response
         } else {
-            sender.send(copy_result).unwrap();
+            result_sender.send(copy_result).unwrap();
             response_future.await.unwrap()
         };
         let status = response.status().as_u16();
@@ -137,15 +137,15 @@ mod tests {
         let assert_copy_response =
             async |max_wait, copy_result, expected_status, expected_text: &str| {
                 let copy_future = timeout(Duration::from_secs(60), run_copy(max_wait, copy_result));
-                let (actual_status, text) = copy_future
+                let (actual_status, response_body) = copy_future
                     .await
                     .expect("keep-alive bytes should arrive before the copy is done");
-                assert_eq!(actual_status, expected_status, "{text}");
+                assert_eq!(actual_status, expected_status, "{response_body}");
                 assert!(
-                    text.starts_with("<?xml ") && text.contains(expected_text),
-                    "{text}"
+                    response_body.starts_with("<?xml ") && response_body.contains(expected_text),
+                    "{response_body}"
                 );
-                assert_eq!(text.matches("<?xml").count(), 1, "{text}");
+                assert_eq!(response_body.matches("<?xml").count(), 1, "{response_body}");
             };
         tokio::join!(
             assert_copy_response(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),

@@ -75,7 +75,7 @@ impl<'a> RequestErrorContext<'a> {
 }
 
 /// Adds the request's details to the XML body of an S3 error response.
-pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorContext<'_>) {
+pub fn add_error_details(response: &mut HttpResponse, request_context: &RequestErrorContext<'_>) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;
     }
@@ -115,7 +115,7 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorCont
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
     let mut xml = body_without_end_tag.to_owned();
-    for (name, value) in extra_fields.chain(request.error_fields(code)) {
+    for (name, value) in extra_fields.chain(request_context.error_fields(code)) {
         if let Some(value) = value.as_deref().and_then(echo_if_valid_xml) {
             xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }

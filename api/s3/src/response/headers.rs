@@ -28,7 +28,7 @@ pub const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("x-tenfour-tran
 /// were transferred.
 pub fn transport_headers(transports: TransportSet) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    if let Some(value) = transport_value(transports) {
+    if let Some(value) = transport_value_for_http(transports) {
         headers.insert(TRANSPORT_HEADER, value);
     }
     headers
@@ -47,7 +47,7 @@ pub fn transport_value_for_protocol(
 
 /// Returns the value of [`TRANSPORT_HEADER`] for a body sent over HTTP, or `None` if no shards were
 /// transferred.
-pub fn transport_value(transports: TransportSet) -> Option<HeaderValue> {
+pub fn transport_value_for_http(transports: TransportSet) -> Option<HeaderValue> {
     let text = (!transports.is_empty()).then(|| format!("http; fabric={transports}"))?;
     HeaderValue::from_str(&text).ok()
 }
@@ -76,7 +76,7 @@ pub struct ObjectHeaderInputs<'a> {
 }
 
 impl ObjectHeaderInputs<'_> {
-    pub fn headers(&self) -> HeaderMap {
+    pub fn build_headers(&self) -> HeaderMap {
         let manifest = self.manifest;
         let is_overridden = |name: &str| {
             self.header_overrides
@@ -210,7 +210,7 @@ mod tests {
             header_overrides: &[],
             customer_key: None,
         };
-        let headers = base_inputs.headers();
+        let headers = base_inputs.build_headers();
         assert_eq!(headers["last-modified"], "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(headers["content-type"], "binary/octet-stream");
         assert_eq!(headers["x-amz-checksum-crc32"], "AAAAAA==");
@@ -232,7 +232,7 @@ mod tests {
             header_overrides: &[("cache-control", "a".into())],
             ..base_inputs
         };
-        let ranged_headers = ranged_inputs.headers();
+        let ranged_headers = ranged_inputs.build_headers();
         assert_eq!(ranged_headers["content-range"], "bytes 2-4/10");
         assert_eq!(ranged_headers["content-length"], "3");
         assert!(!ranged_headers.contains_key("x-amz-checksum-crc32"));

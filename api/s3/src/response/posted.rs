@@ -13,21 +13,21 @@ use s3s::{Body, HttpResponse};
 #[derive(Debug, Clone)]
 pub struct PostedObject {
     /// The URL that the form was sent to.
-    pub url: String,
+    pub form_url: String,
     pub bucket: String,
     pub key: String,
     /// The ETag, including its quotes.
     pub etag: String,
     pub success_action_redirect: Option<String>,
-    pub status: Option<String>,
+    pub success_action_status: Option<String>,
 }
 
 impl PostedObject {
     /// Returns the `Location` for `success_action_redirect`. As in S3, a value that is not a URL is
     /// ignored.
     fn redirect_location(&self) -> Option<HeaderValue> {
-        let url = self.success_action_redirect.as_deref()?.trim();
-        let (scheme, _) = url.split_once(':')?;
+        let redirect_url = self.success_action_redirect.as_deref()?.trim();
+        let (scheme, _) = redirect_url.split_once(':')?;
         if scheme.is_empty()
             || !scheme
                 .bytes()
@@ -35,7 +35,8 @@ impl PostedObject {
         {
             return None;
         }
-        let (url_without_fragment, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
+        let (url_without_fragment, fragment) =
+            redirect_url.split_at(redirect_url.find('#').unwrap_or(redirect_url.len()));
         let query_pairs = [
             ("bucket", &self.bucket),
             ("key", &self.key),
@@ -62,14 +63,14 @@ pub fn apply_success_action(response: &mut HttpResponse) {
         return;
     };
     let PostedObject {
-        url,
+        form_url,
         bucket,
         key,
         etag,
-        status: success_action_status,
+        success_action_status,
         ..
     } = &posted_object;
-    let object_url = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
+    let object_url = &format!("{}/{}", form_url.trim_end_matches('/'), percent_encode(key));
     let redirect_location = posted_object.redirect_location();
     *response.status_mut() = match success_action_status.as_deref().map(str::trim) {
         _ if redirect_location.is_some() => StatusCode::SEE_OTHER,

@@ -90,21 +90,21 @@ pub fn postprocess_xml(response: &mut HttpResponse) {
     let Some(original_body) = response.body().bytes() else {
         return;
     };
-    let mut output = escape_unsafe_characters(original_body.clone());
+    let mut corrected_body = escape_unsafe_characters(original_body.clone());
     if response.extensions().get::<UnquotedETag>().is_some() {
-        output = unquote_etag(output);
+        corrected_body = unquote_etag(corrected_body);
     }
     if let Some(VersionOrder(is_marker_by_entry)) = response.extensions().get() {
-        output = interleave_versions(output, is_marker_by_entry);
+        corrected_body = interleave_versions(corrected_body, is_marker_by_entry);
     }
     if let Some(InsertedElement { before_tag, xml }) = response.extensions().get() {
-        output = String::from_utf8_lossy(&output)
+        corrected_body = String::from_utf8_lossy(&corrected_body)
             .replacen(before_tag, &format!("{xml}{before_tag}"), 1)
             .into();
     }
-    if output != original_body {
+    if corrected_body != original_body {
         response.headers_mut().remove(CONTENT_LENGTH);
-        *response.body_mut() = Body::from(output);
+        *response.body_mut() = Body::from(corrected_body);
     }
 }
 
@@ -151,13 +151,13 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     let mut all_ranges: Vec<Range<usize>> =
         [version_ranges.clone(), delete_marker_ranges.clone()].concat();
     all_ranges.sort_unstable_by_key(|range| range.start);
-    let Some(first_offset) = all_ranges.first().map(|range| range.start) else {
+    let Some(first_entry_offset) = all_ranges.first().map(|range| range.start) else {
         return xml;
     };
     let (mut version_ranges, mut delete_marker_ranges) =
         (version_ranges.into_iter(), delete_marker_ranges.into_iter());
     let mut output = String::with_capacity(text.len());
-    output.push_str(text.get(..first_offset).unwrap_or_default());
+    output.push_str(text.get(..first_entry_offset).unwrap_or_default());
     for is_delete_marker in is_marker_by_entry {
         let next_range = if *is_delete_marker {
             delete_marker_ranges.next()
@@ -171,7 +171,7 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
         );
     }
     // Append the text that was between and after the version and marker elements.
-    let mut copy_from_offset = first_offset;
+    let mut copy_from_offset = first_entry_offset;
     for range in all_ranges {
         output.push_str(text.get(copy_from_offset..range.start).unwrap_or_default());
         copy_from_offset = range.end;
@@ -180,16 +180,16 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
     output.into()
 }
 
-/// Returns the byte ranges of all elements called `name`. Such elements must not be nested in each
+/// Returns the byte ranges of all elements called `element_name`. Such elements must not be nested in each
 /// other.
-fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
-    let (start_tag, end_tag) = (format!("<{name}>"), format!("</{name}>"));
-    let ends = text
+fn element_ranges(text: &str, element_name: &str) -> Vec<Range<usize>> {
+    let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
+    let end_offsets = text
         .match_indices(&end_tag)
         .map(|(offset, _)| offset + end_tag.len());
     text.match_indices(&start_tag)
         .map(|(offset, _)| offset)
-        .zip(ends)
+        .zip(end_offsets)
         .map(|(start, end)| start..end)
         .collect()
 }
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn streamed_bodies_are_left_unchanged() {
-        let stream = http_body_util::Full::new(Bytes::from_static(b"\x01"));
-        let mut response = HttpResponse::new(Body::http_body_unsync(stream));
+        let streamed_body = http_body_util::Full::new(Bytes::from_static(b"\x01"));
+        let mut response = HttpResponse::new(Body::http_body_unsync(streamed_body));
         response
             .headers_mut()
             .insert(CONTENT_TYPE, "application/xml".parse().unwrap());

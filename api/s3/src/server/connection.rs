@@ -8,9 +8,9 @@
 //! (lingers). Closing it at once would send a TCP reset, and the client could miss the response.
 
 use super::connection_limiter::{ConnectionLimiter, ConnectionPermit, ResponseBody};
-use super::handler::Handler;
+use super::handler::RequestHandler;
 use super::header_case;
-use super::listen_socket::{ACCEPT_RETRY_DELAY, ListenSocket, ServeError};
+use super::listen_socket::{ACCEPT_RETRY_DELAY, ListenSocket, ServerStartError};
 use super::request_log::Peer;
 use super::socket::{Socket, linger, tls_session};
 use super::tls::handshake_if_tls;
@@ -57,7 +57,7 @@ const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 /// The S3 HTTP server.
 pub struct Server {
     socket: ListenSocket,
-    handler: Arc<Handler>,
+    handler: Arc<RequestHandler>,
     connection_shortage: ShortageSignal,
     config: HttpConfig,
 }
@@ -93,7 +93,7 @@ impl Server {
         backend: Arc<dyn Backend>,
         config: HttpConfig,
         routes: &dyn RouteProvider,
-    ) -> Result<Self, ServeError> {
+    ) -> Result<Self, ServerStartError> {
         Self::with_socket(ListenSocket::bind(&config).await?, backend, config, routes)
     }
 
@@ -103,8 +103,8 @@ impl Server {
         backend: Arc<dyn Backend>,
         config: HttpConfig,
         routes: &dyn RouteProvider,
-    ) -> Result<Self, ServeError> {
-        let handler = Arc::new(Handler::new(backend, &config, routes)?);
+    ) -> Result<Self, ServerStartError> {
+        let handler = Arc::new(RequestHandler::new(backend, &config, routes)?);
         Ok(Self {
             socket,
             handler,
@@ -115,8 +115,8 @@ impl Server {
 
     /// Returns the service that transfers object data by RDMA, for requests that carry an RDMA
     /// token header. The handle stays valid while the server runs.
-    pub fn token_service(&self) -> Arc<TokenService> {
-        self.handler.token_service().clone()
+    pub fn rdma_token_service(&self) -> Arc<TokenService> {
+        self.handler.rdma_token_service().clone()
     }
 
     /// Returns the signal that is active while a new connection has waited too long at the
@@ -143,19 +143,22 @@ impl Server {
     /// instead of in each caller.
     #[inline(never)]
     fn run_boxed(self, shutdown_signal: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        Box::pin(self.run_until(shutdown_signal))
+        Box::pin(self.serve_and_deliver_logs(shutdown_signal))
     }
 
-    async fn run_until(self, shutdown_signal: BoxFuture<'static, ()>) {
+    async fn serve_and_deliver_logs(self, shutdown_signal: BoxFuture<'static, ()>) {
         let (server_stopped_tx, server_stopped_rx) = oneshot::channel::<()>();
         let handler = self.handler.clone();
         let log_delivery = handler.deliver_bucket_logs(self.config.bucket_log_interval, async {
             drop(server_stopped_rx.await);
         });
-        tokio::join!(log_delivery, self.serve(shutdown_signal, server_stopped_tx));
+        tokio::join!(
+            log_delivery,
+            self.serve_until_shutdown(shutdown_signal, server_stopped_tx)
+        );
     }
 
-    async fn serve(
+    async fn serve_until_shutdown(
         self,
         shutdown_signal: impl Future<Output = ()> + Send,
         _server_stopped_tx: oneshot::Sender<()>,
@@ -191,7 +194,7 @@ impl Server {
         let Self {
             socket: ListenSocket { listener, tls, .. },
             handler,
-            connection_shortage: shortage,
+            connection_shortage,
             ..
         } = self;
         let mut shortage_threshold = SHORTAGE_THRESHOLD.scaled();
@@ -207,7 +210,7 @@ impl Server {
                 let (stream, peer_address) = listener.accept().await?;
                 let _ = stream.set_nodelay(true);
                 let started_at = Instant::now();
-                let permit = shortage
+                let permit = connection_shortage
                     .track_wait(shortage_threshold, limiter.acquire())
                     .await;
                 let had_shortage = started_at.elapsed() >= shortage_threshold;
@@ -224,7 +227,7 @@ impl Server {
                 () = &mut certificate_watcher => unreachable!("the TLS file watcher never returns"),
                 accept_result = accept_future => match accept_result {
                     Ok((stream, peer, permit)) => {
-                        let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
+                        let (tls, connection_shortage, keep_alive) = (tls.clone(), connection_shortage.clone(), connection_set.keep_alive);
                         let (handler, mut stop_receiver) = (handler.clone(), connection_set.stop_sender.subscribe());
                         connection_set.tasks.spawn(async move {
                             let handshake = tokio::select! {
@@ -237,7 +240,7 @@ impl Server {
                             match handshake {
                                 Ok(stream) => {
                                     let peer = Arc::new(Peer::new(peer, tls_session(&stream)));
-                                    let socket = Socket::new(stream, shortage);
+                                    let socket = Socket::new(stream, connection_shortage);
                                     run_connection(socket, peer, permit, handler, keep_alive, stop_receiver).await;
                                 }
                                 Err(error) => debug!(%peer, %error, "failed to establish an S3 connection"),
@@ -259,20 +262,20 @@ async fn run_connection(
     socket: Socket,
     peer: Arc<Peer>,
     permit: Arc<ConnectionPermit>,
-    handler: Arc<Handler>,
+    handler: Arc<RequestHandler>,
     keep_alive: bool,
     mut stop_receiver: watch::Receiver<bool>,
 ) {
-    let (service_permit, service_peer) = (permit.clone(), peer.clone());
+    let (permit_for_service, peer_for_service) = (permit.clone(), peer.clone());
     let peer_address = peer.address;
     let response_extensions = header_case::header_case_extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
         let (handler, progress, active_request) = (
             handler.clone(),
-            service_permit.new_body_progress(),
-            service_permit.start_request(),
+            permit_for_service.new_body_progress(),
+            permit_for_service.start_request(),
         );
-        let peer = service_peer.clone();
+        let peer = peer_for_service.clone();
         Box::pin(async move {
             let (mut response, tracker) = handler.handle(request, &peer, progress).await?;
             *response.extensions_mut() = response_extensions.clone();
@@ -365,14 +368,14 @@ mod tests {
             () = permit.wait_for_eviction() => {}
             _ = limiter.acquire() => panic!("acquired a second permit despite a limit of one"),
         }
-        let reader = tokio::spawn(async move {
+        let reader_task = tokio::spawn(async move {
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();
             response
         });
         finish_gracefully(&mut connection).await.unwrap();
         drop(connection);
-        let response = reader.await.unwrap();
+        let response = reader_task.await.unwrap();
         assert!(
             response.ends_with(&[7; BODY_BYTES]),
             "received only {} bytes",

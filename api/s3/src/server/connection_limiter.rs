@@ -30,7 +30,7 @@ pub struct ConnectionLimiter {
     semaphore: Arc<Semaphore>,
     /// Connections with no request in progress.
     idle_connections: Mutex<IdleConnections>,
-    stalled_senders: Arc<StalledUploaders>,
+    stalled_uploaders: Arc<StalledUploaders>,
     first_request_grace: Duration,
 }
 
@@ -62,7 +62,7 @@ impl ConnectionLimiter {
         Arc::new(Self {
             semaphore,
             idle_connections: Mutex::default(),
-            stalled_senders: Arc::new(StalledUploaders::new(
+            stalled_uploaders: Arc::new(StalledUploaders::new(
                 STALLED_UPLOADER_GRACE_PERIOD.scaled(),
             )),
             first_request_grace: FIRST_REQUEST_GRACE_PERIOD.scaled(),
@@ -76,7 +76,7 @@ impl ConnectionLimiter {
         let mut limiter = Self::new(max_connections);
         if let Some(limiter) = Arc::get_mut(&mut limiter) {
             limiter.first_request_grace = Duration::ZERO;
-            limiter.stalled_senders = Arc::new(StalledUploaders::new(Duration::ZERO));
+            limiter.stalled_uploaders = Arc::new(StalledUploaders::new(Duration::ZERO));
         }
         limiter
     }
@@ -89,7 +89,7 @@ impl ConnectionLimiter {
             }
             let longest_idle = self.idle_connections.lock().pop_longest_idle();
             if let Some(eviction_signal) =
-                longest_idle.or_else(|| self.stalled_senders.pop_longest_idle())
+                longest_idle.or_else(|| self.stalled_uploaders.pop_longest_idle())
             {
                 eviction_signal.notify_one();
             }
@@ -119,7 +119,7 @@ impl ConnectionPermit {
 
     /// Creates a progress tracker for a request body on this connection.
     pub fn new_body_progress(&self) -> BodyProgress {
-        BodyProgress::new(self.limiter.stalled_senders.clone())
+        BodyProgress::new(self.limiter.stalled_uploaders.clone())
     }
 
     /// Marks the connection as busy.
@@ -138,9 +138,9 @@ impl ConnectionPermit {
     }
 
     fn remove_from_idle_set(&self) {
-        let key = self.idle_key.lock().take();
-        if let Some(key) = key {
-            self.limiter.idle_connections.lock().remove(key);
+        let idle_key = self.idle_key.lock().take();
+        if let Some(idle_key) = idle_key {
+            self.limiter.idle_connections.lock().remove(idle_key);
         }
     }
 }

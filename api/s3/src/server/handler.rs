@@ -23,7 +23,7 @@ use crate::request::signature::{self, AuthorizationV4, RequestRules, SignatureKi
 use crate::request::{form, form_signature, session};
 use crate::response::headers::TRANSPORT_HEADER;
 use crate::response::{self, RequestErrorContext, early};
-use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
+use crate::routes::{AdminApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::service::Operations;
 use crate::service::bundle::{self, BundleRoute};
 use crate::service::rdma_control::{AnyBucketName, RdmaControlRoute};
@@ -71,7 +71,7 @@ const SERVER_HEADER: HeaderName = HeaderName::from_static("server");
 
 /// Handles the requests of all connections to one listening socket. Each `S3Service` field is an
 /// instance of s3s that is configured for one kind of request.
-pub struct Handler {
+pub struct RequestHandler {
     s3_service: S3Service,
     /// Serves the requests that set up and control RDMA connections and transfers.
     rdma_control_service: S3Service,
@@ -82,7 +82,7 @@ pub struct Handler {
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed_handler: MisaddressedRequestHandler,
     secret_key_provider: SecretKeyProvider,
-    non_s3_routes: Box<dyn ApiRoutes>,
+    admin_api_routes: Box<dyn AdminApiRoutes>,
     cors: CorsHandler,
     /// Set if this handler serves the web console's port.
     console: Option<Box<dyn ConsoleRoutes>>,
@@ -90,7 +90,7 @@ pub struct Handler {
     telemetry: Telemetry,
     rdma_token_service: Arc<TokenService>,
     trusted_proxies: TrustedProxies,
-    rules: RequestRules,
+    request_rules: RequestRules,
     anonymous_body_budget: MemoryBudget,
     unauthenticated_form_clients: Arc<UnauthenticatedPeers>,
     signed_body_budget: MemoryBudget,
@@ -98,14 +98,14 @@ pub struct Handler {
     backend: Arc<dyn Backend>,
 }
 
-impl Handler {
+impl RequestHandler {
     pub fn new(
         backend: Arc<dyn Backend>,
         config: &HttpConfig,
         routes: &dyn RouteProvider,
     ) -> Result<Self, DomainError> {
         let limits = library::s3s_limits();
-        let rules = RequestRules {
+        let request_rules = RequestRules {
             region: config.region.clone(),
             sigv2: config.sigv2,
             domain: config
@@ -115,39 +115,43 @@ impl Handler {
                 .transpose()?,
         };
         let rdma_token_service = Arc::new(TokenService::new(config.rdma_tokens.clone()));
-        let operations = Operations::new(backend.clone(), &rules, rdma_token_service.clone());
-        let domain = rules.domain.as_ref();
-        let key_usage = KeyUsageRecorder::new(backend.clone(), &config.region);
-        let inner_service = service_builder(&key_usage, &operations, &limits, domain).build();
-        let misaddressed_builder = service_builder(&key_usage, &operations, &limits, None);
+        let operations =
+            Operations::new(backend.clone(), &request_rules, rdma_token_service.clone());
+        let domain = request_rules.domain.as_ref();
+        let key_usage_recorder = KeyUsageRecorder::new(backend.clone(), &config.region);
+        let inner_service =
+            service_builder(&key_usage_recorder, &operations, &limits, domain).build();
+        let misaddressed_builder = service_builder(&key_usage_recorder, &operations, &limits, None);
         let misaddressed_handler =
             MisaddressedRequestHandler::new(backend.clone(), domain, misaddressed_builder);
-        let mut control_builder = service_builder(&key_usage, &operations, &limits, None);
-        control_builder.set_validation(AnyBucketName);
-        control_builder.set_route(RdmaControlRoute::new(
+        let mut rdma_control_builder =
+            service_builder(&key_usage_recorder, &operations, &limits, None);
+        rdma_control_builder.set_validation(AnyBucketName);
+        rdma_control_builder.set_route(RdmaControlRoute::new(
             backend.clone(),
             rdma_token_service.clone(),
         ));
-        let mut bundle_builder = service_builder(&key_usage, &operations, &limits, domain);
+        let mut bundle_builder = service_builder(&key_usage_recorder, &operations, &limits, domain);
         let request_counters = config.request_counters.clone();
         bundle_builder.set_route(BundleRoute::new(
             operations.clone(),
-            key_usage.clone(),
+            key_usage_recorder.clone(),
             request_counters,
         ));
-        let mut signature_check_builder = service_builder(&key_usage, &operations, &limits, domain);
+        let mut signature_check_builder =
+            service_builder(&key_usage_recorder, &operations, &limits, domain);
         signature_check_builder.set_route(VerifyOnlyRoute);
-        let mut s3_builder = service_builder(&key_usage, &operations, &limits, domain);
+        let mut s3_builder = service_builder(&key_usage_recorder, &operations, &limits, domain);
         s3_builder.set_route(NormalizingRoute(inner_service));
         Ok(Self {
             s3_service: s3_builder.build(),
-            rdma_control_service: control_builder.build(),
+            rdma_control_service: rdma_control_builder.build(),
             bundle_service: bundle_builder.build(),
             signature_check_service: signature_check_builder.build(),
             misaddressed_handler,
             secret_key_provider: SecretKeyProvider::new(backend.clone()),
-            non_s3_routes: routes.api_routes(key_usage, config),
-            cors: CorsHandler::new(backend.clone(), rules.domain.as_ref()),
+            admin_api_routes: routes.admin_api_routes(key_usage_recorder, config),
+            cors: CorsHandler::new(backend.clone(), request_rules.domain.as_ref()),
             console: routes.console_routes(config),
             logs: RequestLogs {
                 audit: config.audit.clone(),
@@ -159,7 +163,7 @@ impl Handler {
             },
             rdma_token_service,
             trusted_proxies: config.trusted_proxies.clone(),
-            rules,
+            request_rules,
             anonymous_body_budget: MemoryBudget::new(ANONYMOUS_BODY_BUDGET_BYTES),
             unauthenticated_form_clients: UnauthenticatedPeers::new(
                 config.max_connections / FORM_CONNECTIONS_DIVISOR,
@@ -171,7 +175,7 @@ impl Handler {
     }
 
     /// Returns the service that transfers bodies by RDMA.
-    pub fn token_service(&self) -> &Arc<TokenService> {
+    pub fn rdma_token_service(&self) -> &Arc<TokenService> {
         &self.rdma_token_service
     }
 
@@ -182,8 +186,11 @@ impl Handler {
         interval: Duration,
         shutdown_signal: impl Future<Output = ()>,
     ) {
-        let (backend, bucket_logs, region) =
-            (&*self.backend, &self.logs.bucket_logs, &self.rules.region);
+        let (backend, bucket_logs, region) = (
+            &*self.backend,
+            &self.logs.bucket_logs,
+            &self.request_rules.region,
+        );
         let stop_signal = Notify::new();
         let mut log_delivery = pin!(run_delivery_loop(
             backend,
@@ -213,7 +220,7 @@ impl Handler {
         peer: &Peer,
         progress: BodyProgress,
     ) -> Result<(HttpResponse, Option<RequestTracker>), HttpError> {
-        if is_health_check(&request, &self.rules) {
+        if is_health_check(&request, &self.request_rules) {
             let readiness = match request.uri().path() {
                 READY_PATH if !self.logs.audit.accepts_requests() => {
                     Err(NotReady::AuditLogUnavailable)
@@ -237,15 +244,18 @@ impl Handler {
         );
         let request_context =
             RequestContext::new(client.address, &request_id).with_tls(client.is_tls);
-        let request_context = request_context.with_endpoint(
-            &self.rules.region,
+        let request_context = request_context.with_region_and_tls_version(
+            &self.request_rules.region,
             peer.tls_version_and_cipher
                 .as_ref()
                 .map(|(version, _)| *version),
         );
-        let config_and_domain = (&*self.backend.config(), self.rules.domain.as_deref());
-        if let Some(console) = &self.console
-            && let Some(console_response) = console.handle(&parts, client.is_tls).await
+        let config_and_domain = (
+            &*self.backend.config(),
+            self.request_rules.domain.as_deref(),
+        );
+        if let Some(console_routes) = &self.console
+            && let Some(console_response) = console_routes.handle(&parts, client.is_tls).await
         {
             return Ok((console_response, None));
         }
@@ -256,17 +266,21 @@ impl Handler {
             &parts,
             &request_context.request_id,
             log_record,
-            (&self.rules, config_and_domain.0),
+            (&self.request_rules, config_and_domain.0),
             started_at,
         );
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
         let error_context =
-            RequestErrorContext::new(&parts, &request_id, self.rules.domain.as_deref());
+            RequestErrorContext::new(&parts, &request_id, self.request_rules.domain.as_deref());
         let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
-            && !host::addresses_object(&parts, &self.rules)
-            && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
-                .is_some();
+            && !host::addresses_object(&parts, &self.request_rules)
+            && host::bucket_and_path(
+                &parts.headers,
+                &parts.uri,
+                self.request_rules.domain.as_deref(),
+            )
+            .is_some();
         let cors_request = self.cors.capture_request(&parts);
         // hyper sends no "100 Continue" for an empty body. A botocore client that expects one takes
         // the final response for the "100 Continue", and then misreads the next response on the
@@ -315,21 +329,21 @@ impl Handler {
         if let Some(cors_request) = &cors_request {
             self.cors.add_headers(cors_request, headers);
         }
-        if let Ok(id) = HeaderValue::from_str(&request_id) {
-            headers.insert(HOST_ID_HEADER, id.clone());
-            headers.insert(REQUEST_ID_HEADER, id);
+        if let Ok(request_id_value) = HeaderValue::from_str(&request_id) {
+            headers.insert(HOST_ID_HEADER, request_id_value.clone());
+            headers.insert(REQUEST_ID_HEADER, request_id_value);
         }
         // Send the region even with a 403, because clients discover a bucket's region with an
         // unsigned HEAD.
         if is_bucket_read
             && status != 404
-            && let Ok(region) = HeaderValue::from_str(&self.rules.region)
+            && let Ok(region) = HeaderValue::from_str(&self.request_rules.region)
         {
             headers.insert(errors::BUCKET_REGION_HEADER, region);
         }
         headers.insert(SERVER_HEADER, HeaderValue::from_static("tenfour"));
-        if let Some(console) = &self.console {
-            console.add_sandbox_headers(headers);
+        if let Some(console_routes) = &self.console {
+            console_routes.add_sandbox_headers(headers);
         }
         let transport = headers
             .entry(TRANSPORT_HEADER)
@@ -359,10 +373,10 @@ impl Handler {
         body: Incoming,
         progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
-        if self.non_s3_routes.matches(&parts, &self.rules) {
+        if self.admin_api_routes.matches(&parts, &self.request_rules) {
             parts.extensions.insert(progress.clone());
             return self
-                .non_s3_routes
+                .admin_api_routes
                 .handle(parts, body)
                 .await
                 .or_else(rejection_response);
@@ -392,11 +406,11 @@ impl Handler {
             Some(_) => None,
             None => {
                 self.misaddressed_handler
-                    .rules_if_misaddressed(parts, &self.rules)
+                    .rules_if_misaddressed(parts, &self.request_rules)
                     .await?
             }
         };
-        let rules = misaddressed_rules.as_ref().unwrap_or(&self.rules);
+        let rules = misaddressed_rules.as_ref().unwrap_or(&self.request_rules);
         session::attach_session(parts, &*self.backend)?;
         let admitted_request = guard::admit_request(parts, rules)?;
         let is_rdma_control_request = guard::is_rdma_control_request(parts, rules);
@@ -428,21 +442,22 @@ impl Handler {
     /// slash.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
-        if path.ends_with('/') || host::addresses_object(parts, &self.rules) {
+        if path.ends_with('/') || host::addresses_object(parts, &self.request_rules) {
             return;
         }
-        let Ok(uri) = format!("{path}/?{}", parts.uri.query().unwrap_or_default()).parse::<Uri>()
+        let Ok(uri_with_slash) =
+            format!("{path}/?{}", parts.uri.query().unwrap_or_default()).parse::<Uri>()
         else {
             return;
         };
         let mut parts_with_slash = parts.clone();
-        parts_with_slash.uri = uri.clone();
-        let result = self
+        parts_with_slash.uri = uri_with_slash.clone();
+        let signature_check_result = self
             .signature_check_service
             .call(Request::from_parts(parts_with_slash, Body::empty()))
             .await;
-        if result.is_ok_and(|response| response.status().is_success()) {
-            parts.uri = uri;
+        if signature_check_result.is_ok_and(|response| response.status().is_success()) {
+            parts.uri = uri_with_slash;
         }
     }
 
@@ -462,7 +477,7 @@ impl Handler {
         let requester = form_signature::authenticate_form(
             &form_upload.fields,
             &self.secret_key_provider,
-            &self.rules,
+            &self.request_rules,
         )
         .await?;
         if let Some(token) = form_upload
@@ -501,11 +516,11 @@ impl Handler {
         if let Some(payload) = payload {
             let seed_signature = match signature {
                 SignatureKind::HeaderV4(AuthorizationV4 {
-                    credential_scope: scope,
+                    credential_scope,
                     signature,
                     ..
                 }) => Some(SeedSignature {
-                    credential_scope: scope,
+                    credential_scope,
                     signature,
                 }),
                 _ => None,
@@ -583,7 +598,7 @@ fn wrap_body_with_checks(
         return Ok((Body::empty(), None));
     }
     let expected_digests =
-        ExpectedDigests::from_document_headers(&parts.headers, parts.uri.query())?;
+        ExpectedDigests::from_non_object_headers(&parts.headers, parts.uri.query())?;
     let (body, body_state) = buffered::buffer_and_verify_body(
         body,
         limits,

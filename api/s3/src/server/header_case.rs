@@ -60,20 +60,24 @@ async fn build_header_case_map() -> Extensions {
         .collect();
     let request_text =
         format!("POST / HTTP/1.1\r\n{header_lines}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
-    let (mut client, server) = tokio::io::duplex(2 * request_text.len());
+    let (mut client_stream, server_stream) = tokio::io::duplex(2 * request_text.len());
     let parsed_extensions = OnceLock::new();
-    let service = service_fn(|request_text: Request<Incoming>| {
-        let _ = parsed_extensions.set(request_text.into_parts().0.extensions);
+    let service = service_fn(|request: Request<Incoming>| {
+        let _ = parsed_extensions.set(request.into_parts().0.extensions);
         std::future::ready(Ok::<_, Infallible>(Response::new(String::new())))
     });
-    if client.write_all(request_text.as_bytes()).await.is_ok() {
+    if client_stream
+        .write_all(request_text.as_bytes())
+        .await
+        .is_ok()
+    {
         let mut builder = http1::Builder::new();
         builder
             .preserve_header_case(true)
             .keep_alive(false)
             .header_read_timeout(None);
         let _ = builder
-            .serve_connection(TokioIo::new(server), service)
+            .serve_connection(TokioIo::new(server_stream), service)
             .await;
     }
     parsed_extensions.get().cloned().unwrap_or_default()

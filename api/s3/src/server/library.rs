@@ -26,17 +26,17 @@ pub fn s3s_limits() -> Arc<S3Config> {
 /// Creates an s3s service builder that serves `operations`. If `domain` is set, its subdomains are
 /// treated as virtual-hosted buckets.
 pub fn service_builder(
-    key_usage: &KeyUsageRecorder,
+    key_usage_recorder: &KeyUsageRecorder,
     operations: &Operations,
     limits: &Arc<S3Config>,
     domain: Option<&String>,
 ) -> S3ServiceBuilder {
     let mut builder = S3ServiceBuilder::new(operations.clone());
     builder.set_config(Arc::new(StaticConfigProvider::new(limits.clone())));
-    builder.set_auth(SecretKeyProvider::new(key_usage.backend().clone()));
+    builder.set_auth(SecretKeyProvider::new(key_usage_recorder.backend().clone()));
     builder.set_access(AccessCheck::new(
-        key_usage.backend().clone(),
-        key_usage.clone(),
+        key_usage_recorder.backend().clone(),
+        key_usage_recorder.clone(),
     ));
     if let Some(domain) = domain {
         builder.set_host(VirtualHostDomain(domain.clone()));

@@ -34,7 +34,7 @@ pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why the server failed to start.
 #[derive(Debug, Error)]
-pub enum ServeError {
+pub enum ServerStartError {
     #[error(
         "failed to listen for S3 clients on {address}: {source}{}",
         bind_error_hint(source)
@@ -74,14 +74,14 @@ pub struct ListenSocket {
 
 impl ListenSocket {
     /// Loads the TLS files, and binds the configured address.
-    pub async fn bind(config: &HttpConfig) -> Result<Self, ServeError> {
+    pub async fn bind(config: &HttpConfig) -> Result<Self, ServerStartError> {
         let tls = config
             .tls
             .clone()
             .map(ReloadingTlsAcceptor::open)
             .transpose()?
             .map(Arc::new);
-        let bind_error = |source| ServeError::Bind {
+        let bind_error = |source| ServerStartError::Bind {
             address: config.listen,
             source,
         };

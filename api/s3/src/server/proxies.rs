@@ -25,7 +25,7 @@ pub struct InvalidProxyError(String);
 
 /// The original client of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Client {
+pub(super) struct OriginalClient {
     /// `None` if the proxy reported an invalid address.
     pub(super) address: Option<IpAddr>,
     /// Whether the client used TLS.
@@ -65,9 +65,9 @@ impl TrustedProxies {
         peer_ip: IpAddr,
         is_peer_tls: bool,
         headers: &HeaderMap,
-    ) -> Client {
+    ) -> OriginalClient {
         if !self.is_trusted(peer_ip) {
-            return Client {
+            return OriginalClient {
                 address: Some(peer_ip),
                 is_tls: is_peer_tls,
             };
@@ -77,13 +77,13 @@ impl TrustedProxies {
         // Scan `X-Forwarded-For` from right to left. The first untrusted address is the client.
         // Entries further left are ignored, because the client could have forged them.
         let mut address = Some(peer_ip);
-        for text in header_values_reversed(headers, FORWARDED_FOR_HEADER) {
-            address = parse_address(text);
+        for forwarded_entry in header_values_reversed(headers, FORWARDED_FOR_HEADER) {
+            address = parse_address(forwarded_entry);
             if address.is_none_or(|address| !self.is_trusted(address)) {
                 break;
             }
         }
-        Client {
+        OriginalClient {
             address,
             is_tls: (is_peer_tls || self.terminates_tls) && !used_plain_http,
         }
@@ -117,22 +117,22 @@ mod tests {
 
     fn resolve_client(
         proxies: &TrustedProxies,
-        peer: &str,
+        peer_ip: &str,
         headers: &[(&'static str, &str)],
-    ) -> Client {
+    ) -> OriginalClient {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        proxies.resolve_client(peer.parse().unwrap(), false, &headers.collect())
+        proxies.resolve_client(peer_ip.parse().unwrap(), false, &headers.collect())
     }
 
-    fn client_address(peer: &str, forwarded_for: &[&str]) -> String {
+    fn client_address(peer_ip: &str, forwarded_for: &[&str]) -> String {
         let proxies = TrustedProxies::new(&["10.0.0.2", "10.1.0.0/16", "fd00::/8"], true).unwrap();
         let mut headers = HeaderMap::new();
         for line in forwarded_for {
             headers.append(FORWARDED_FOR_HEADER, line.parse().unwrap());
         }
-        let client = proxies.resolve_client(peer.parse().unwrap(), false, &headers);
+        let client = proxies.resolve_client(peer_ip.parse().unwrap(), false, &headers);
         client
             .address
             .map_or("no address".to_owned(), |address| address.to_string())
@@ -184,8 +184,8 @@ mod tests {
     #[test]
     fn proxy_tls_is_assumed_unless_forwarded_proto_differs() {
         let proxies = |terminates_tls| TrustedProxies::new(&["10.0.0.2"], terminates_tls).unwrap();
-        let is_tls = |terminates_tls, peer, headers: &[_]| {
-            resolve_client(&proxies(terminates_tls), peer, headers).is_tls
+        let is_tls = |terminates_tls, peer_ip, headers: &[_]| {
+            resolve_client(&proxies(terminates_tls), peer_ip, headers).is_tls
         };
         assert!(
             is_tls(true, "10.0.0.2", &[])

@@ -58,14 +58,14 @@ fn openssl_cipher_name(suite_name: &str) -> String {
     if let Some(rest) = suite_name.strip_prefix("TLS13_") {
         return format!("TLS_{rest}");
     }
-    let suite_name = suite_name
+    let hyphenated_name = suite_name
         .trim_start_matches("TLS_")
         .replace("_WITH_", "-")
         .replace("AES_", "AES")
         .replace('_', "-");
-    suite_name
+    hyphenated_name
         .strip_suffix("POLY1305-SHA256")
-        .map_or_else(|| suite_name.clone(), |rest| format!("{rest}POLY1305"))
+        .map_or_else(|| hyphenated_name.clone(), |rest| format!("{rest}POLY1305"))
 }
 
 /// The destinations of request logs.
@@ -80,7 +80,7 @@ pub struct RequestLogs {
 /// The log record of a request in progress. Written when dropped.
 pub struct RequestLogRecord {
     audit: AuditLog,
-    bucket_log: Option<BucketLogWriter>,
+    access_log_writer: Option<BucketLogWriter>,
     start_time_ms: u64,
     started_at: Instant,
     request_context: RequestContext,
@@ -112,7 +112,7 @@ struct LoggedResponse {
     is_audit_log_unavailable: bool,
     s3_error_code: Option<String>,
     loggable_access_key: Option<String>,
-    transport: Option<HeaderValue>,
+    transport_header: Option<HeaderValue>,
     version_id: Option<HeaderValue>,
     object_size: Option<u64>,
     first_byte_ms: u64,
@@ -134,7 +134,7 @@ impl RequestLogs {
         parts: &Parts,
         request_context: &RequestContext,
         peer: &Peer,
-        progress: &BodyProgress,
+        body_progress: &BodyProgress,
         (config, domain): (&Config, Option<&str>),
     ) -> Option<Box<RequestLogRecord>> {
         let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
@@ -143,9 +143,9 @@ impl RequestLogs {
         } else {
             bucket_and_path()
         };
-        let bucket_log = bucket_and_key
+        let access_log_writer = bucket_and_key
             .and_then(|(bucket, _)| self.bucket_logs.writer_for_bucket(&bucket, config));
-        if bucket_log.is_none() && !self.audit.is_enabled() {
+        if access_log_writer.is_none() && !self.audit.is_enabled() {
             return None;
         }
         let (headers, path) = (&parts.headers, parts.uri.path());
@@ -167,12 +167,12 @@ impl RequestLogs {
         };
         Some(Box::new(RequestLogRecord {
             audit: self.audit.clone(),
-            bucket_log,
+            access_log_writer,
             start_time_ms: now_ms(),
             started_at: Instant::now(),
             request_context: request_context.clone(),
             tls_version_and_cipher: peer.tls_version_and_cipher.clone(),
-            body_progress: progress.clone(),
+            body_progress: body_progress.clone(),
             request,
             response: None,
             bytes_sent: 0,
@@ -195,7 +195,7 @@ impl RequestLogRecord {
             .get(CONTENT_RANGE)
             .and_then(|range| range.to_str().ok());
         let size_from_content_range =
-            content_range.and_then(|content_range| content_range.rsplit('/').next()?.parse().ok());
+            content_range.and_then(|range| range.rsplit('/').next()?.parse().ok());
         let is_put_request = self.request.method == Method::PUT;
         let content_size = if is_put_request {
             self.request.decoded_content_length
@@ -205,12 +205,12 @@ impl RequestLogRecord {
         self.response = Some(LoggedResponse {
             status: status.as_u16(),
             is_audit_log_unavailable,
-            s3_error_code: is_error.then(|| error_code(response)).flatten(),
+            s3_error_code: is_error.then(|| parse_error_code(response)).flatten(),
             loggable_access_key: self
                 .request
                 .claimed_access_key()
                 .filter(|access_key| is_safe_to_log(access_key, config)),
-            transport: headers.get(TRANSPORT_HEADER).cloned(),
+            transport_header: headers.get(TRANSPORT_HEADER).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
             object_size: size_from_content_range
                 .or(content_size)
@@ -230,20 +230,21 @@ impl RequestLogRecord {
 
     fn write_audit_record(&self) {
         let response = self.response.as_ref();
-        let transport = header_text(response.and_then(|response| response.transport.as_ref()))
-            .unwrap_or_default();
-        let transport = transport.split(';').next().unwrap_or_default();
+        let transport_header =
+            header_text(response.and_then(|response| response.transport_header.as_ref()))
+                .unwrap_or_default();
+        let client_protocol = transport_header.split(';').next().unwrap_or_default();
         let version_id = header_text(response.and_then(|response| response.version_id.as_ref()));
         let user_agent = header_text(self.request.user_agent.as_ref());
         let record = AuditRecord {
             entry_index: 0,
             time_ms: self.start_time_ms,
             request_id: &self.request_context.request_id,
-            client_ip: self.request_context.address,
-            transport: if transport.is_empty() {
+            client_ip: self.request_context.client_ip,
+            transport: if client_protocol.is_empty() {
                 "http"
             } else {
-                transport
+                client_protocol
             },
             access_key: response.and_then(|response| response.loggable_access_key.as_deref()),
             verdict: None,
@@ -252,7 +253,7 @@ impl RequestLogRecord {
             method: self.request.method.as_str(),
             path: self.request.uri.path(),
             status: response.map(|response| response.status),
-            error: response.and_then(|response| response.s3_error_code.as_deref()),
+            error_code: response.and_then(|response| response.s3_error_code.as_deref()),
             bytes_in: self
                 .request
                 .content_length
@@ -264,10 +265,10 @@ impl RequestLogRecord {
                 .is_some_and(|response| response.is_audit_log_unavailable),
         };
         self.audit
-            .write_entries(&record, &self.request_context.trail().entries());
+            .write_entries(&record, &self.request_context.audit_trail().entries());
     }
 
-    fn write_access_log(&self, log: &BucketLogWriter) {
+    fn write_access_log(&self, access_log_writer: &BucketLogWriter) {
         let (request, response) = (&self.request, self.response.as_ref());
         let path = request.uri.path().trim_start_matches('/');
         let key = if request.has_bucket_in_host {
@@ -276,8 +277,8 @@ impl RequestLogRecord {
             path.split_once('/').map_or("", |(_, key)| key)
         };
         let (method, query) = (request.method.as_str(), request.uri.query());
-        let verdict = self.request_context.first_verdict();
-        let principal = verdict
+        let authorization_verdict = self.request_context.first_verdict();
+        let principal_arn = authorization_verdict
             .as_ref()
             .map(|verdict| verdict.principal_arn.as_str());
         let (signature_version, authentication_type) = request.signature_version_and_auth_type();
@@ -287,15 +288,20 @@ impl RequestLogRecord {
         let loggable_access_key =
             response.and_then(|response| response.loggable_access_key.as_deref());
         let url = redact_secrets(&request.uri.to_string(), loggable_access_key);
-        log.write(&buckets::AccessLogEntry {
+        access_log_writer.write(&buckets::AccessLogEntry {
             time_ms: self.start_time_ms,
-            client_ip: self.request_context.address,
-            requester_id: principal.or(loggable_access_key),
+            client_ip: self.request_context.client_ip,
+            requester_id: principal_arn.or(loggable_access_key),
             request_id: &self.request_context.request_id,
-            operation: &buckets::operation_name(method, !key.is_empty(), query, request.is_copy),
+            operation_name: &buckets::operation_name(
+                method,
+                !key.is_empty(),
+                query,
+                request.is_copy,
+            ),
             key: Some(key),
             request_line: (method, &url, &format!("{:?}", request.http_version)),
-            status: response.map(|response| response.status),
+            http_status: response.map(|response| response.status),
             error_code: response.and_then(|response| response.s3_error_code.as_deref()),
             bytes_sent: self.bytes_sent,
             object_size,
@@ -332,8 +338,8 @@ impl Drop for RequestLogRecord {
         if self.audit.is_enabled() {
             self.write_audit_record();
         }
-        if let Some(bucket_log) = &self.bucket_log {
-            self.write_access_log(bucket_log);
+        if let Some(access_log_writer) = &self.access_log_writer {
+            self.write_access_log(access_log_writer);
         }
     }
 }
@@ -452,7 +458,7 @@ fn redact_secrets(url: &str, loggable_access_key: Option<&str>) -> String {
 }
 
 /// Extracts the error code from an XML or JSON error body.
-pub fn error_code(response: &HttpResponse) -> Option<String> {
+pub fn parse_error_code(response: &HttpResponse) -> Option<String> {
     let body = response.body().bytes()?;
     let text = std::str::from_utf8(&body).ok()?;
     // Check for JSON first, because a JSON error's message may echo client input that contains
@@ -470,7 +476,7 @@ mod tests {
 
     #[test]
     fn ciphers_use_openssl_names() {
-        for (name, expected) in [
+        for (suite_name, expected) in [
             ("TLS13_AES_256_GCM_SHA384", "TLS_AES_256_GCM_SHA384"),
             (
                 "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
@@ -481,7 +487,7 @@ mod tests {
                 "ECDHE-ECDSA-CHACHA20-POLY1305",
             ),
         ] {
-            assert_eq!(openssl_cipher_name(name), expected);
+            assert_eq!(openssl_cipher_name(suite_name), expected);
         }
     }
 
@@ -503,13 +509,13 @@ mod tests {
             assert_eq!(redact_secrets(&url, Some("ALICE")), url);
         }
         let url_without_scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
-        for (url, loggable_key) in [
+        for (url, loggable_access_key) in [
             (v4_url("ALICE"), None),
             (v4_url("se%2Fcret"), Some("ALICE")),
             (v2_url("secret"), None),
             (url_without_scope, None),
         ] {
-            let redacted_url = redact_secrets(&url, loggable_key);
+            let redacted_url = redact_secrets(&url, loggable_access_key);
             assert!(redacted_url.ends_with("=HIDDEN"), "{redacted_url}");
         }
     }

@@ -31,7 +31,7 @@ const STALL_RESET_BYTES: usize = 640 << 10;
 const STALL_DURATION_MAX: Duration = Duration::from_secs(3600);
 /// Once a client is stalled, its socket checks this many times per `STALL_WINDOW` whether other
 /// connections are waiting.
-const CHECKS_PER_WINDOW: u32 = 20;
+const SHORTAGE_CHECKS_PER_WINDOW: u32 = 20;
 
 /// How long [`linger`] reads and discards the rest of a request after the response has been sent.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,11 +60,11 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Wraps `stream`. `shortage` signals that other connections are waiting to be served.
-    pub fn new(stream: Stream, shortage: ShortageSignal) -> Self {
+    /// Wraps `stream`. `connection_shortage` signals that other connections are waiting to be served.
+    pub fn new(stream: Stream, connection_shortage: ShortageSignal) -> Self {
         Self {
             stream,
-            connection_shortage: shortage,
+            connection_shortage,
             stall_window: STALL_WINDOW.scaled(),
             max_stall_duration: STALL_DURATION_MAX.scaled(),
             stall_check_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -88,18 +88,19 @@ impl Socket {
     fn check_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let now = Instant::now();
         let blocked_since = *self.blocked_since.get_or_insert(now);
-        let total_blocked = self.blocked_time_in_window + now.duration_since(blocked_since);
-        let is_stalled = total_blocked >= self.stall_window;
+        let total_blocked_time = self.blocked_time_in_window + now.duration_since(blocked_since);
+        let is_stalled = total_blocked_time >= self.stall_window;
         if is_stalled
-            && (self.connection_shortage.is_active() || total_blocked >= self.max_stall_duration)
+            && (self.connection_shortage.is_active()
+                || total_blocked_time >= self.max_stall_duration)
         {
             let message = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
         }
         let next_check_delay = if is_stalled {
-            self.stall_window / CHECKS_PER_WINDOW
+            self.stall_window / SHORTAGE_CHECKS_PER_WINDOW
         } else {
-            self.stall_window - total_blocked
+            self.stall_window - total_blocked_time
         };
         self.stall_check_timer
             .as_mut()
@@ -231,7 +232,7 @@ mod tests {
             }
             let (mut socket, mut client) = socket_pair(&shortage).await;
             let short_window = std::mem::replace(&mut socket.stall_window, STALL_WINDOW);
-            let reader = tokio::spawn(async move {
+            let reader_task = tokio::spawn(async move {
                 let mut buffer = vec![0; 1 << 20];
                 let mut total_read = 0;
                 while total_read < 32 << 20 {
@@ -242,7 +243,7 @@ mod tests {
             for _ in 0..32 {
                 socket.write_all(&[7; 1 << 20]).await.unwrap();
             }
-            let _client = reader.await.unwrap();
+            let _client = reader_task.await.unwrap();
             // The client now stops reading.
             socket.stall_window = short_window;
             assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
@@ -257,15 +258,17 @@ mod tests {
     async fn reader_may_pause_until_another_connection_waits() {
         let shortage = ShortageSignal::default();
         let (socket, _client) = socket_pair(&shortage).await;
-        let mut writer = tokio::spawn(write_until_error(socket));
+        let mut writer_task = tokio::spawn(write_until_error(socket));
         assert!(
-            timeout(Duration::from_secs(1), &mut writer).await.is_err(),
+            timeout(Duration::from_secs(1), &mut writer_task)
+                .await
+                .is_err(),
             "the client was disconnected without a shortage"
         );
         let waiting_connection = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         tokio::select! {
             () = waiting_connection => {}
-            error = writer => assert_eq!(error.unwrap(), io::ErrorKind::TimedOut),
+            error = writer_task => assert_eq!(error.unwrap(), io::ErrorKind::TimedOut),
         }
     }
 
@@ -281,8 +284,11 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_tls_flush_times_out() {
-        let (server, _client) = super::super::tls::tests::connected_pair().await;
-        let socket = Socket::new(Stream::Right(Box::new(server)), ShortageSignal::default());
+        let (server_stream, _client) = super::super::tls::tests::connected_pair().await;
+        let socket = Socket::new(
+            Stream::Right(Box::new(server_stream)),
+            ShortageSignal::default(),
+        );
         let mut socket = Socket {
             stall_window: Duration::from_millis(300),
             max_stall_duration: Duration::from_millis(600),

@@ -45,7 +45,7 @@ pub enum TlsError {
     Read { path: PathBuf, source: io::Error },
     /// A file does not contain the expected PEM block.
     #[error("TLS: {} contains no PEM-encoded {block_kind} (a block that begins with -----BEGIN …)", path.display())]
-    Missing {
+    MissingPemBlock {
         path: PathBuf,
         block_kind: &'static str,
     },
@@ -73,7 +73,7 @@ pub struct ReloadingTlsAcceptor {
 /// The configuration for new connections, and the file contents that it was built from.
 struct LoadedConfig {
     config: Arc<ServerConfig>,
-    pem: PemContents,
+    pem_contents: PemContents,
 }
 
 impl ReloadingTlsAcceptor {
@@ -112,15 +112,15 @@ impl ReloadingTlsAcceptor {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());
         // The blocking task fails only if the runtime is shutting down.
-        let Ok(pem) = read_task.await else {
+        let Ok(read_result) = read_task.await else {
             return Ok(false);
         };
-        let pem = pem?;
-        if pem == self.loaded_config.load().pem {
+        let pem_contents = read_result?;
+        if pem_contents == self.loaded_config.load().pem_contents {
             return Ok(false);
         }
         self.loaded_config
-            .store(Arc::new(pem.into_config(&self.files)?));
+            .store(Arc::new(pem_contents.into_config(&self.files)?));
         Ok(true)
     }
 
@@ -142,9 +142,9 @@ impl ReloadingTlsAcceptor {
 /// Performs the TLS handshake if TLS is configured.
 pub async fn handshake_if_tls(
     stream: TcpStream,
-    tls: Option<Arc<ReloadingTlsAcceptor>>,
+    tls_acceptor: Option<Arc<ReloadingTlsAcceptor>>,
 ) -> io::Result<Stream> {
-    Ok(match tls {
+    Ok(match tls_acceptor {
         Some(tls) => Stream::Right(Box::new(tls.accept(stream).await?)),
         None => Stream::Left(stream),
     })
@@ -185,7 +185,7 @@ impl TlsFiles {
 
 impl PemContents {
     fn into_config(self, files: &TlsFiles) -> Result<LoadedConfig, TlsError> {
-        let missing_block_error = |path: &Path, block_kind| TlsError::Missing {
+        let missing_block_error = |path: &Path, block_kind| TlsError::MissingPemBlock {
             path: path.to_owned(),
             block_kind,
         };
@@ -211,7 +211,7 @@ impl PemContents {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(LoadedConfig {
             config: Arc::new(config),
-            pem: self,
+            pem_contents: self,
         })
     }
 }
@@ -257,26 +257,26 @@ pub mod tests {
         let tls = ReloadingTlsAcceptor::open(files).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = async {
+        let server_handshake = async {
             tls.accept(listener.accept().await.unwrap().0)
                 .await
                 .unwrap()
         };
-        let client = async {
+        let client_handshake = async {
             let stream = TcpStream::connect(address).await.unwrap();
             connector_trusting(&certificate)
                 .connect(address.ip().into(), stream)
                 .await
                 .unwrap()
         };
-        tokio::join!(server, client)
+        tokio::join!(server_handshake, client_handshake)
     }
 
-    /// Accepts one connection, and runs `client` on its other end. Returns the server's result and
+    /// Accepts one connection, and runs `run_client` on its other end. Returns the server's result and
     /// the client's.
     async fn serve_one_client<T>(
         tls: &ReloadingTlsAcceptor,
-        client: impl AsyncFnOnce(TcpStream) -> T,
+        run_client: impl AsyncFnOnce(TcpStream) -> T,
     ) -> (io::Result<()>, T) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap())
@@ -287,7 +287,7 @@ pub mod tests {
             stream.write_all(b"served").await?;
             stream.shutdown().await
         };
-        tokio::join!(serve, client(stream))
+        tokio::join!(serve, run_client(stream))
     }
 
     /// Returns whether a client that trusts only `trusted_certificate` gets a response.
@@ -352,17 +352,19 @@ pub mod tests {
                 .unwrap()
                 .success()
         );
-        let (sender, receiver) = std::sync::mpsc::channel();
+        let (handshake_done_tx, handshake_done_rx) = std::sync::mpsc::channel();
         let fifo_writer = std::thread::spawn(move || {
-            let handshake_finished_first = receiver.recv_timeout(Duration::from_secs(60)).is_ok();
+            let handshake_finished_first = handshake_done_rx
+                .recv_timeout(Duration::from_secs(60))
+                .is_ok();
             std::fs::write(&files.certificate, "no certificate").unwrap();
             handshake_finished_first
         });
-        let client = async {
+        let client_future = async {
             assert!(can_connect(&tls, &certificate).await);
-            let _ = sender.send(());
+            let _ = handshake_done_tx.send(());
         };
-        let (reload_result, ()) = tokio::join!(tls.reload_if_changed(), client);
+        let (reload_result, ()) = tokio::join!(tls.reload_if_changed(), client_future);
         assert!(
             reload_result
                 .unwrap_err()

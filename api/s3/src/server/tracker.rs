@@ -1,7 +1,7 @@
 //! Tracks a request from the arrival of its headers to the last response byte, and updates the
 //! request metrics. Also writes the request's log record and trace, if it has them.
 
-use super::request_log::{RequestLogRecord, error_code};
+use super::request_log::{RequestLogRecord, parse_error_code};
 use crate::body::progress::BodyProgress;
 use crate::request::host;
 use crate::request::signature::RequestRules;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::counters::{
-    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, ResourceKind,
-    SlowRequest,
+    BucketCounters, CompletedRequest, MetricsOperation, RequestCounters, RequestTransport,
+    ResourceKind, SlowRequest,
 };
 use tenfour_ops::now_ms;
 use tenfour_ops::trace::{self, FinishedRequest, TRACEPARENT_HEADER, Trace, TraceParent, Tracer};
@@ -37,12 +37,12 @@ pub struct Telemetry {
 pub struct RequestTracker {
     telemetry: Telemetry,
     bucket_counters: Option<Arc<BucketCounters>>,
-    operation: Operation,
+    operation: MetricsOperation,
     method: Method,
     path: String,
     s3_request_id: Arc<str>,
     started_at: Instant,
-    content_length: u64,
+    request_content_length: u64,
     response: Option<ResponseSummary>,
     bytes_sent: u64,
     log_record: Option<Box<RequestLogRecord>>,
@@ -78,7 +78,7 @@ impl Telemetry {
             bucket_exists(bucket_name.as_str())
                 .then(|| {
                     self.request_counters
-                        .bucket_counters(bucket_name.as_str(), bucket_exists)
+                        .ensure_bucket_counters(bucket_name.as_str(), bucket_exists)
                 })
                 .flatten()
         };
@@ -104,7 +104,7 @@ impl Telemetry {
             path: parts.uri.path().to_owned(),
             s3_request_id: request_id.clone(),
             started_at,
-            content_length: content_length.unwrap_or(0),
+            request_content_length: content_length.unwrap_or(0),
             response: None,
             bytes_sent: 0,
             log_record,
@@ -113,12 +113,12 @@ impl Telemetry {
     }
 }
 
-fn classify_operation(parts: &Parts, rules: &RequestRules) -> Operation {
+fn classify_operation(parts: &Parts, rules: &RequestRules) -> MetricsOperation {
     let path = parts.uri.path();
     let key = if host::is_virtual_hosted(&parts.headers, rules) {
         path.strip_prefix('/')
     } else if path.starts_with(INTERNAL_PATH_PREFIX) {
-        return Operation::Other;
+        return MetricsOperation::Other;
     } else {
         path.strip_prefix('/')
             .filter(|path| !path.is_empty())
@@ -130,7 +130,7 @@ fn classify_operation(parts: &Parts, rules: &RequestRules) -> Operation {
         Some(_) => ResourceKind::Object,
     };
     let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
-    Operation::from_http(
+    MetricsOperation::from_http(
         parts.method.as_str(),
         resource_kind,
         parts.uri.query(),
@@ -158,8 +158,9 @@ impl RequestTracker {
     ) {
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
-        let transport = response.headers().get(TRANSPORT_HEADER);
-        let is_rdma = transport.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
+        let transport_header = response.headers().get(TRANSPORT_HEADER);
+        let is_rdma =
+            transport_header.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
         self.response = Some(ResponseSummary {
             status: status.as_u16(),
             transport: if is_rdma {
@@ -167,10 +168,10 @@ impl RequestTracker {
             } else {
                 RequestTransport::Http
             },
-            s3_error_code: is_error.then(|| error_code(response)).flatten(),
+            s3_error_code: is_error.then(|| parse_error_code(response)).flatten(),
             time_to_first_byte: self.started_at.elapsed(),
             bytes_received: if request_body_progress.is_drained() {
-                self.content_length
+                self.request_content_length
             } else {
                 0
             },
@@ -186,10 +187,10 @@ impl RequestTracker {
     }
 
     /// Counts response body bytes as sent.
-    pub fn record_bytes_sent(&mut self, bytes: usize) {
-        self.bytes_sent += bytes as u64;
+    pub fn record_bytes_sent(&mut self, byte_count: usize) {
+        self.bytes_sent += byte_count as u64;
         if let Some(log_record) = &mut self.log_record {
-            log_record.record_bytes_sent(bytes);
+            log_record.record_bytes_sent(byte_count);
         }
     }
 }
@@ -201,12 +202,12 @@ impl Drop for RequestTracker {
             operation: self.operation,
             transport: response.map_or(RequestTransport::Http, |response| response.transport),
             status: response.map(|response| response.status),
-            error: response.and_then(|response| response.s3_error_code.as_deref()),
+            error_code: response.and_then(|response| response.s3_error_code.as_deref()),
             time_to_first_byte: response.map(|response| response.time_to_first_byte),
             duration: elapsed,
             bytes_received: response.map_or(0, |response| response.bytes_received),
             bytes_sent: self.bytes_sent,
-            bucket: self.bucket_counters.as_deref(),
+            bucket_counters: self.bucket_counters.as_deref(),
         };
         self.telemetry
             .request_counters
@@ -218,7 +219,7 @@ impl Drop for RequestTracker {
             });
         if let Some(trace) = &self.trace {
             let finished_request = FinishedRequest {
-                operation: self.operation.name(),
+                operation_name: self.operation.name(),
                 request_id: self.s3_request_id.to_string(),
                 method: self.method.to_string(),
                 path: self.path.clone(),

@@ -53,7 +53,7 @@ impl Operations {
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
         let settings_change = BucketChange::Document {
             name: ACL_DOCUMENT.to_owned(),
-            text: acl.to_text(),
+            text: acl.encode_grants(),
         };
         buckets::change_settings(&*self.backend, &access, settings_change)
             .await
@@ -104,7 +104,7 @@ impl Operations {
                 .await
                 .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
-        let attribute_change = AttributeChange::Grants(acl.to_text());
+        let attribute_change = AttributeChange::Grants(acl.encode_grants());
         amend::change_attributes(&*self.backend, &access, &key, version_id, attribute_change)
             .await
             .map_err(to_s3_error)?;
@@ -139,7 +139,7 @@ impl Operations {
         };
         let grant_to_dto = |grant: &Grant| {
             let (grantee_type, user, uri) = match &grant.grantee {
-                Grantee::User(id) => (Type::CANONICAL_USER, Some(user_to_dto(id)), None),
+                Grantee::User(user_id) => (Type::CANONICAL_USER, Some(user_to_dto(user_id)), None),
                 Grantee::Group(group) => (Type::GROUP, None, Some(group.uri().to_owned())),
             };
             let (id, display_name) = user.map_or((None, None), |user| (user.id, user.display_name));
@@ -156,7 +156,7 @@ impl Operations {
             }
         };
         (
-            user_to_dto(&acl.owner),
+            user_to_dto(&acl.owner_id),
             acl.grants.iter().map(grant_to_dto).collect(),
         )
     }
@@ -175,7 +175,7 @@ fn parse_acl_and_owner(
             "Your request was missing a required header",
         )),
         (RequestedAcl::Unspecified, Some(AccessControlPolicy { grants, owner })) => {
-            let owner = owner
+            let owner_id = owner
                 .and_then(|owner| owner.id)
                 .ok_or(AclError::Malformed)?;
             let grants = grants
@@ -183,7 +183,7 @@ fn parse_acl_and_owner(
                 .into_iter()
                 .map(parse_grant)
                 .collect::<Result<_, _>>()?;
-            Ok((RequestedAcl::from_grants(grants)?, Some(owner)))
+            Ok((RequestedAcl::from_grants(grants)?, Some(owner_id)))
         }
         (header_acl, None) => Ok((header_acl, None)),
         (_, Some(_)) => Err(custom_rejection(
@@ -204,7 +204,8 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
     let mut grantee_identifiers = grantee_identifiers
         .into_iter()
         .filter_map(|(kind, value)| Some((kind, value?)));
-    let (Some((kind, value)), None) = (grantee_identifiers.next(), grantee_identifiers.next())
+    let (Some((identifier_kind, identifier)), None) =
+        (grantee_identifiers.next(), grantee_identifiers.next())
     else {
         return Err(AclError::Malformed);
     };
@@ -212,7 +213,7 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
         .permission
         .and_then(|permission| Permission::from_name(permission.as_str()));
     Ok(Grant {
-        grantee: parse_grantee(kind, &value)?,
+        grantee: parse_grantee(identifier_kind, &identifier)?,
         permission: permission.ok_or(AclError::Malformed)?,
     })
 }
@@ -220,7 +221,7 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
 /// Rejects an ACL that names a different owner, since an ACL cannot transfer ownership.
 fn check_owner_unchanged(requested_owner_id: Option<&str>, acl: &Acl) -> Result<(), Rejection> {
     match requested_owner_id {
-        Some(requested_owner) if requested_owner != acl.owner => Err(errors::rejection(
+        Some(requested_owner_id) if requested_owner_id != acl.owner_id => Err(errors::rejection(
             S3ErrorCode::AccessDenied,
             "Access Denied: the Owner in the ACL is not the current owner. An ACL cannot transfer ownership.",
         )),

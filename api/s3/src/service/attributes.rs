@@ -134,7 +134,7 @@ impl Operations {
             limit,
         }: PartsPageRequest,
     ) -> S3Result<GetObjectAttributesParts> {
-        let page = reading::list_parts(
+        let page_future = reading::list_parts(
             &*self.backend,
             access_request,
             key,
@@ -142,7 +142,7 @@ impl Operations {
             marker,
             limit,
         );
-        let page = page.await.map_err(to_s3_error)?;
+        let page = page_future.await.map_err(to_s3_error)?;
         let last_part_number = page.parts.last().map_or(marker, |part| part.number);
         let parts = page.parts.iter().map(|part| {
             let checksums = ChecksumFields::new(&part.checksums);
@@ -178,7 +178,7 @@ fn parse_requested_attributes(
         .iter()
         .filter_map(|value| value.to_str().ok());
     let requested_names: Vec<&str> = header_values
-        .flat_map(|list| list.split(','))
+        .flat_map(|name_list| name_list.split(','))
         .map(str::trim)
         .collect();
     if header(request, ATTRIBUTES_HEADER).is_none()

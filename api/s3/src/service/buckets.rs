@@ -2,7 +2,7 @@
 
 use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header, owner_dto, requester};
-use super::ownership::parse_ownership;
+use super::ownership::parse_ownership_header;
 use super::settings::parse_document;
 use super::tagging::{TAGGING_SETTING, parse_tags, serialize_bucket_tags};
 use super::translate::timestamp_to_dto;
@@ -62,22 +62,22 @@ fn parse_requested_tags(tagging_xml: &str) -> Result<Tagging, Rejection> {
 fn create_bucket_condition_keys(
     request: &S3Request<CreateBucketInput>,
 ) -> Result<Vec<ConditionKeyValue>, Rejection> {
-    let mut keys = match request.extensions.get() {
+    let mut body_condition_keys = match request.extensions.get() {
         Some(BucketTags(tagging_xml)) => condition_keys::from_bucket_tags(
             parse_tags(parse_requested_tags(tagging_xml)?, BUCKET_TAGS_MAX)?.into_iter(),
         ),
         None => Vec::new(),
     };
     let configuration = request.input.create_bucket_configuration.as_ref();
-    let location =
+    let location_constraint =
         configuration.and_then(|configuration| configuration.location_constraint.as_ref());
-    keys.extend(location.map(|location| {
+    body_condition_keys.extend(location_constraint.map(|location_constraint| {
         (
             "s3:LocationConstraint".to_owned(),
-            location.as_str().to_owned(),
+            location_constraint.as_str().to_owned(),
         )
     }));
-    Ok(keys)
+    Ok(body_condition_keys)
 }
 
 impl Operations {
@@ -96,21 +96,21 @@ impl Operations {
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX)
             .max(1);
-        let requests_other_region = input
+        let filters_by_other_region = input
             .bucket_region
             .is_some_and(|region| *region != *self.region);
-        let mut page: Vec<_> = all_buckets
+        let mut buckets_in_page: Vec<_> = all_buckets
             .into_iter()
             .filter(|bucket| {
-                !requests_other_region
+                !filters_by_other_region
                     && bucket.name.as_str().starts_with(&prefix)
                     && bucket.name.as_str() > start_after.as_str()
             })
             .collect();
-        let is_truncated = page.len() > max_buckets;
-        page.truncate(max_buckets);
+        let is_truncated = buckets_in_page.len() > max_buckets;
+        buckets_in_page.truncate(max_buckets);
         let continuation_token = if is_truncated {
-            page.last().map(|bucket| bucket.name.to_string())
+            buckets_in_page.last().map(|bucket| bucket.name.to_string())
         } else {
             None
         };
@@ -121,7 +121,7 @@ impl Operations {
         };
         Ok(S3Response::new(ListBucketsOutput {
             owner: Some(owner_dto(&user.access_key, &user.display_name)),
-            buckets: Some(page.into_iter().map(to_dto).collect()),
+            buckets: Some(buckets_in_page.into_iter().map(to_dto).collect()),
             continuation_token,
             prefix: input.prefix,
         }))
@@ -140,32 +140,32 @@ impl Operations {
                 "A directory bucket (<Location> or <Bucket>)",
             )));
         }
-        let constraint =
+        let location_constraint =
             configuration.and_then(|configuration| configuration.location_constraint.as_ref());
-        if let Some(constraint) = constraint
+        if let Some(constraint) = location_constraint
             .map(BucketLocationConstraint::as_str)
             .filter(|text| !text.is_empty())
         {
             self.check_location_constraint(constraint)?;
         }
-        let name = parse_bucket_name(&request.input.bucket).map_err(to_s3_error)?;
+        let bucket_name = parse_bucket_name(&request.input.bucket).map_err(to_s3_error)?;
         check_bucket_name_against_host(
-            &name,
+            &bucket_name,
             &request.headers,
             self.virtual_host_domain.as_deref(),
         )
         .map_err(to_s3_error)?;
-        let location = Some(format!("/{name}"));
+        let location = Some(format!("/{bucket_name}"));
         let mut settings = initial_settings(&request).map_err(to_s3_error)?;
         let is_object_lock_off = settings.object_lock.is_none();
         let bucket_creator = requester(&request)?
             .with_condition_keys(create_bucket_condition_keys(&request).map_err(to_s3_error)?);
         let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
-        let ownership =
-            parse_ownership(header(&request, "x-amz-object-ownership")).map_err(to_s3_error)?;
+        let ownership = parse_ownership_header(header(&request, "x-amz-object-ownership"))
+            .map_err(to_s3_error)?;
         let init_result = acls::authorize_and_init_bucket(
             &*self.backend,
-            (&bucket_creator, &name),
+            (&bucket_creator, &bucket_name),
             ownership,
             &acl_request,
             &mut settings,
@@ -175,10 +175,21 @@ impl Operations {
         if settings.documents.contains_key(TAGGING_SETTING) {
             let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
             bucket_creator
-                .authorize(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}"))
+                .authorize_account_action(
+                    &config,
+                    "s3:TagResource",
+                    &format!("arn:aws:s3:::{bucket_name}"),
+                )
                 .map_err(to_s3_error)?;
         }
-        match buckets::create(&*self.backend, &bucket_creator, name.clone(), settings).await {
+        match buckets::create(
+            &*self.backend,
+            &bucket_creator,
+            bucket_name.clone(),
+            settings,
+        )
+        .await
+        {
             Ok(_) => {}
             // As in S3, creating a bucket that the requester already owns succeeds in us-east-1. It
             // still fails if Object Lock was requested, because success would wrongly suggest that
@@ -187,20 +198,20 @@ impl Operations {
                 if is_object_lock_off && &*self.region == DEFAULT_REGION =>
             {
                 let access_request = bucket_creator
-                    .access_request(name.clone(), None)
+                    .access_request(bucket_name.clone(), None)
                     .for_actions(&["s3:CreateBucket"], None);
-                self.check_not_deleting(&access_request).await?;
+                self.check_not_being_deleted(&access_request).await?;
             }
             Err(error) => return Err(to_s3_error(error)),
         }
         Ok(S3Response::with_headers(
             CreateBucketOutput { location },
-            bucket_arn_headers(name.as_str()),
+            bucket_arn_headers(bucket_name.as_str()),
         ))
     }
 
     /// Fails if the bucket is being deleted.
-    async fn check_not_deleting(&self, access_request: &AccessRequest) -> S3Result<()> {
+    async fn check_not_being_deleted(&self, access_request: &AccessRequest) -> S3Result<()> {
         match buckets::find(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?
@@ -249,7 +260,7 @@ impl Operations {
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        buckets::remove(&*self.backend, &access)
+        buckets::delete_bucket(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteBucketOutput::default()))
@@ -263,10 +274,10 @@ impl Operations {
         buckets::find(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let constraint = (&*self.region != DEFAULT_REGION)
+        let location_constraint = (&*self.region != DEFAULT_REGION)
             .then(|| BucketLocationConstraint::from(self.region.to_string()));
         Ok(S3Response::new(GetBucketLocationOutput {
-            location_constraint: constraint,
+            location_constraint,
         }))
     }
 }

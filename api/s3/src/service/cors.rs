@@ -2,7 +2,7 @@
 
 use super::operations::{Operations, access_request};
 use super::settings::{parse_document, serialize_document};
-use crate::cors::{self, CORS_DOCUMENT};
+use crate::cors::{self, CORS_DOCUMENT_NAME};
 use crate::errors::{custom_rejection, to_s3_error};
 use s3s::dto::{
     CORSConfiguration, DeleteBucketCorsInput, DeleteBucketCorsOutput, GetBucketCorsInput,
@@ -19,7 +19,7 @@ impl Operations {
         request: S3Request<GetBucketCorsInput>,
     ) -> S3Result<S3Response<GetBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let Some(cors_xml) = self.get_setting(&access, CORS_DOCUMENT).await? else {
+        let Some(cors_xml) = self.get_setting(&access, CORS_DOCUMENT_NAME).await? else {
             let message = "The CORS configuration does not exist";
             return Err(to_s3_error(custom_rejection(
                 "NoSuchCORSConfiguration",
@@ -49,8 +49,9 @@ impl Operations {
                 message,
             )));
         }
-        self.set_setting(&access, CORS_DOCUMENT, cors_xml).await?;
-        self.refresh_config().await;
+        self.set_setting(&access, CORS_DOCUMENT_NAME, cors_xml)
+            .await?;
+        self.refresh_config_best_effort().await;
         Ok(S3Response::new(PutBucketCorsOutput::default()))
     }
 
@@ -59,8 +60,8 @@ impl Operations {
         request: S3Request<DeleteBucketCorsInput>,
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if self.remove_setting(&access, CORS_DOCUMENT).await? {
-            self.refresh_config().await;
+        if self.remove_setting(&access, CORS_DOCUMENT_NAME).await? {
+            self.refresh_config_best_effort().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))
     }

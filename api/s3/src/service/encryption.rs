@@ -24,9 +24,9 @@ use tenfour_ops::encryption::bucket_default::{
 };
 use tenfour_ops::encryption::request_headers::{
     self, ALGORITHM_AES256, ALGORITHM_AWS_KMS, BUCKET_KEY_HEADER, CustomerKeyHeaderNames,
-    OBJECT_KEY_HEADERS, SSE_METHOD_HEADER,
+    SSE_C_HEADERS, SSE_METHOD_HEADER,
 };
-use tenfour_ops::encryption::response_headers::Header;
+use tenfour_ops::encryption::response_headers::ResponseHeader;
 use tenfour_ops::encryption::{fallback_encryption_rule, validate_default_rule};
 use tenfour_ops::requester::{AccessRequest, RequestContext};
 
@@ -57,13 +57,13 @@ impl Operations {
         );
         let mut encryption = parse_result.map_err(to_s3_error)?;
         if let Some(EncryptionRequest::SseKms {
-            is_bucket_key_enabled: uses_bucket_key,
+            is_bucket_key_enabled,
             ..
         }) = &mut encryption
             && !headers.contains_key(BUCKET_KEY_HEADER)
             && let Some(access_request) = extensions.get::<AccessRequest>()
         {
-            *uses_bucket_key =
+            *is_bucket_key_enabled =
                 DefaultEncryptionRule::for_bucket(&self.backend.config(), access_request.bucket())
                     .is_some_and(|rule| rule.bucket_key);
         }
@@ -72,7 +72,7 @@ impl Operations {
 
     /// Parses the SSE-C key that a client sends for an existing object. `header_names` selects the
     /// headers: those for the object itself, or those for a copy source.
-    pub(super) fn customer_key<T>(
+    pub(super) fn parse_customer_key<T>(
         &self,
         request: &S3Request<T>,
         header_names: CustomerKeyHeaderNames,
@@ -103,7 +103,7 @@ impl Operations {
                 message,
             )));
         }
-        self.customer_key(request, OBJECT_KEY_HEADERS)
+        self.parse_customer_key(request, SSE_C_HEADERS)
     }
 
     pub(super) async fn on_get_bucket_encryption(
@@ -193,14 +193,17 @@ impl Operations {
 }
 
 /// Builds response headers, skipping values that are not valid in a header.
-pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
-    let to_typed_header = |(name, value): Header| {
+pub(super) fn to_header_map(header_pairs: Vec<ResponseHeader>) -> HeaderMap {
+    let to_typed_header = |(name, value): ResponseHeader| {
         Some((
             HeaderName::from_static(name),
             HeaderValue::from_bytes(value.as_bytes()).ok()?,
         ))
     };
-    pairs.into_iter().filter_map(to_typed_header).collect()
+    header_pairs
+        .into_iter()
+        .filter_map(to_typed_header)
+        .collect()
 }
 
 fn parse_blocks_customer_keys(

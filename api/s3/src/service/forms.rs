@@ -29,7 +29,7 @@ use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::encryption::request_headers::is_encryption_header;
 use tenfour_ops::headers::is_stored;
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{Source, SourceError, WriteDestination, WriteError};
+use tenfour_ops::transfer::{ObjectSource, SourceError, WriteDestination, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
@@ -108,7 +108,7 @@ impl Operations {
         response_headers.extend(
             stored_object
                 .version_id
-                .map(|id| ("x-amz-version-id", id.to_string())),
+                .map(|version_id| ("x-amz-version-id", version_id.to_string())),
         );
         for stored_checksum in &stored_object.summary.checksums {
             response_headers.extend([
@@ -125,7 +125,7 @@ impl Operations {
         let mut response =
             S3Response::with_headers(PostObjectOutput::default(), response_header_map);
         response.extensions.insert(PostedObject {
-            url: request_url(&request),
+            form_url: request_url(&request),
             bucket: bucket.clone(),
             key: key.to_owned(),
             etag: format!("\"{}\"", stored_object.summary.etag),
@@ -133,7 +133,7 @@ impl Operations {
                 .get("success_action_redirect")
                 .or_else(|| fields.get("redirect"))
                 .cloned(),
-            status: fields.get("success_action_status").cloned(),
+            success_action_status: fields.get("success_action_status").cloned(),
         });
         Ok(response)
     }
@@ -144,7 +144,7 @@ impl Operations {
 /// as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
-    file_source: &dyn Source,
+    file_source: &dyn ObjectSource,
     allowed_sizes: &RangeInclusive<u64>,
 ) -> Rejection {
     let (min_bytes, max_bytes) = (allowed_sizes.start(), allowed_sizes.end());
@@ -172,17 +172,17 @@ fn form_access_request(
     key: &str,
     request_headers: &HeaderMap,
 ) -> AccessRequest {
-    let header_value = |name: &str| joined_header_values(request_headers, name);
+    let get_header = |name: &str| joined_header_values(request_headers, name);
     let actions = [
         &[actions::PUT_OBJECT][..],
-        &actions::for_put_headers(header_value),
+        &actions::for_put_headers(get_header),
     ]
     .concat();
     access_request
         .for_actions(&actions, Some(key))
         .with_condition_keys(
             [
-                condition_keys::from_headers(header_value),
+                condition_keys::from_headers(get_header),
                 condition_keys::from_operation("PostObject"),
             ]
             .concat(),
@@ -192,12 +192,12 @@ fn form_access_request(
 /// Converts the XML in a form's `tagging` field to the value of an `x-amz-tagging` header.
 fn tagging_xml_to_header(tagging_xml: &str) -> Result<String, Rejection> {
     let normalized_xml = normalize(tagging_xml.as_bytes())?;
-    let tagging = parse_document(std::str::from_utf8(&normalized_xml).unwrap_or_default());
-    let tagging = tagging.map_err(|_| {
+    let parse_result = parse_document(std::str::from_utf8(&normalized_xml).unwrap_or_default());
+    let parse_result = parse_result.map_err(|_| {
         super::settings::malformed_xml("the form field 'tagging' is not a valid Tagging document")
     })?;
     Ok(attributes::encode_tags(&parse_tags(
-        tagging,
+        parse_result,
         OBJECT_TAGS_MAX,
     )?))
 }

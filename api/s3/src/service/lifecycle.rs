@@ -50,7 +50,7 @@ impl Operations {
         let lifecycle = settings
             .documents
             .get(DOCUMENT_NAME)
-            .and_then(|text| LifecycleConfig::from_text(text));
+            .and_then(|text| LifecycleConfig::from_json(text));
         let Some(lifecycle) = lifecycle else {
             let message = "The lifecycle configuration does not exist";
             return Err(to_s3_error(errors::rejection(
@@ -102,11 +102,11 @@ impl Operations {
             rules,
             transition_minimum: Some(transition_minimum_size.clone()),
         };
-        let change = BucketChange::Document {
+        let settings_change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
-            text: Some(lifecycle.to_text()),
+            text: Some(lifecycle.to_json()),
         };
-        buckets::change_settings(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, settings_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
@@ -131,7 +131,7 @@ impl Operations {
         }
         let bucket_id = config.buckets.get(access_request.bucket())?.id;
         self.lifecycle_cache
-            .get(bucket_id, config.settings.get(&bucket_id)?)
+            .get_or_parse(bucket_id, config.settings.get(&bucket_id)?)
     }
 
     /// Adds `x-amz-expiration` if a lifecycle rule will expire the object. The header is omitted if
@@ -141,7 +141,7 @@ impl Operations {
         headers: &mut HeaderMap,
         access_request: &AccessRequest,
         requested_version: Option<VersionRef>,
-        object: &LifecycleObject<'_>,
+        lifecycle_object: &LifecycleObject<'_>,
     ) {
         let lifecycle = if requested_version.is_none() {
             self.bucket_lifecycle(access_request)
@@ -149,7 +149,7 @@ impl Operations {
             None
         };
         let expiry = lifecycle.as_ref().and_then(|lifecycle| {
-            lifecycle.current_version_expiry(object, self.backend.lifecycle_day())
+            lifecycle.current_version_expiry(lifecycle_object, self.backend.lifecycle_day())
         });
         if let Some(value) = expiry.and_then(expiration_header_value) {
             headers.insert(EXPIRATION_HEADER, value);
@@ -176,11 +176,11 @@ impl Operations {
             _ => body_size,
         };
         let attributes = stored_headers(canonical_headers(request))
-            .map(|headers| attributes::split_attributes(headers).1)
+            .map(|stored| attributes::split_attributes(stored).1)
             .unwrap_or_default();
-        let object =
+        let lifecycle_object =
             LifecycleObject::new(&request.input.key, object_size, &attributes, modified_ms);
-        self.add_expiration_header(headers, access_request, None, &object);
+        self.add_expiration_header(headers, access_request, None, &lifecycle_object);
     }
 
     /// Returns the `x-amz-expiration` header, if any, for the object just stored under `key`. Looks
@@ -202,13 +202,13 @@ impl Operations {
                 )
                 .await
         {
-            let object = LifecycleObject::new(
+            let lifecycle_object = LifecycleObject::new(
                 key.as_str(),
                 open_object.manifest.size,
                 &open_object.attributes,
                 open_object.manifest.modified_ms,
             );
-            self.add_expiration_header(&mut headers, access_request, None, &object);
+            self.add_expiration_header(&mut headers, access_request, None, &lifecycle_object);
         }
         headers
     }

@@ -22,7 +22,7 @@ const RULES_MAX: usize = 1000;
 const RULE_ID_CHARS_MAX: usize = 255;
 /// Largest object size that a filter may specify, in bytes.
 const FILTER_OBJECT_BYTES_MAX: u64 = 1_099_511_627_776_000;
-const DAY_SECONDS: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 
 /// Tests whether a rule has a particular action.
 type ActionPredicate = fn(&Rule) -> bool;
@@ -92,7 +92,7 @@ fn parse_rule(rule_dto: LifecycleRule) -> Result<Rule, Rejection> {
             prefix: Some(prefix),
             ..Filter::default()
         },
-        (None, Some(rule_dto)) => parse_filter(rule_dto)?,
+        (None, Some(filter_dto)) => parse_filter(filter_dto)?,
         _ => {
             return Err(malformed_xml(
                 "a rule must have a Filter (which may be empty) or a top-level Prefix, but not both",
@@ -104,21 +104,21 @@ fn parse_rule(rule_dto: LifecycleRule) -> Result<Rule, Rejection> {
         .transitions
         .into_iter()
         .flatten()
-        .map(|rule_dto| rule_dto.storage_class);
+        .map(|transition| transition.storage_class);
     let noncurrent_transition_classes = rule_dto
         .noncurrent_version_transitions
         .into_iter()
         .flatten()
-        .map(|rule_dto| rule_dto.storage_class);
-    if let Some(class) = current_transition_classes
+        .map(|transition| transition.storage_class);
+    if let Some(storage_class) = current_transition_classes
         .chain(noncurrent_transition_classes)
         .next()
     {
-        let class = class
+        let storage_class_name = storage_class
             .as_ref()
             .map_or("another class", |class| class.as_str());
         let message = format!(
-            "There is only one storage class, so objects cannot transition to {class}. Remove the \
+            "There is only one storage class, so objects cannot transition to {storage_class_name}. Remove the \
              transitions from the rules."
         );
         return Err(errors::rejection(S3ErrorCode::InvalidStorageClass, message));
@@ -128,15 +128,15 @@ fn parse_rule(rule_dto: LifecycleRule) -> Result<Rule, Rejection> {
         is_enabled,
         expiration: rule_dto
             .expiration
-            .map(|rule_dto| parse_expiration(&rule_dto, &filter))
+            .map(|expiration_dto| parse_expiration(&expiration_dto, &filter))
             .transpose()?,
         noncurrent: rule_dto
             .noncurrent_version_expiration
-            .map(|rule_dto| parse_noncurrent_expiration(&rule_dto, &filter))
+            .map(|expiration_dto| parse_noncurrent_expiration(&expiration_dto, &filter))
             .transpose()?,
         abort_days: rule_dto
             .abort_incomplete_multipart_upload
-            .map(|rule_dto| parse_abort_days(&rule_dto, &filter))
+            .map(|abort_dto| parse_abort_days(&abort_dto, &filter))
             .transpose()?,
         filter,
     };
@@ -165,14 +165,14 @@ fn parse_filter(filter_dto: LifecycleRuleFilter) -> Result<Filter, Rejection> {
     };
     match and {
         None if condition_count(&filter) <= 1 => Ok(filter),
-        Some(filter_dto) if condition_count(&filter) == 0 => {
+        Some(and_dto) if condition_count(&filter) == 0 => {
             let LifecycleRuleAndOperator {
                 prefix,
                 tags: tag_list,
                 object_size_greater_than,
                 object_size_less_than,
-            } = filter_dto;
-            let filter = Filter {
+            } = and_dto;
+            let and_filter = Filter {
                 form: FilterForm::And,
                 prefix,
                 tags: parse_tags(tag_list.into_iter().flatten())?,
@@ -183,8 +183,8 @@ fn parse_filter(filter_dto: LifecycleRuleFilter) -> Result<Filter, Rejection> {
                 )?,
                 smaller_than: parse_size_bound(object_size_less_than, "ObjectSizeLessThan", 1)?,
             };
-            if condition_count(&filter) >= 2 {
-                Ok(filter)
+            if condition_count(&and_filter) >= 2 {
+                Ok(and_filter)
             } else {
                 Err(malformed_xml(
                     "an And element must contain at least two conditions",
@@ -328,7 +328,7 @@ fn parse_expiration(
 fn parse_midnight_ms(date: Timestamp) -> Result<u64, Rejection> {
     let date = OffsetDateTime::from(date);
     let unix_seconds = date.unix_timestamp();
-    let is_midnight = unix_seconds.rem_euclid(DAY_SECONDS) == 0 && date.nanosecond() == 0;
+    let is_midnight = unix_seconds.rem_euclid(SECONDS_PER_DAY) == 0 && date.nanosecond() == 0;
     let unix_seconds = u64::try_from(unix_seconds).ok().filter(|_| is_midnight);
     Ok(unix_seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))? * 1000)
 }
@@ -337,7 +337,7 @@ fn parse_noncurrent_expiration(
     expiration: &NoncurrentVersionExpiration,
     filter: &Filter,
 ) -> Result<NoncurrentExpiration, Rejection> {
-    const ACTION: &str = "NoncurrentVersionExpiration";
+    const ACTION_NAME: &str = "NoncurrentVersionExpiration";
     let days = expiration
         .noncurrent_days
         .ok_or_else(|| malformed_xml("NoncurrentVersionExpiration must have NoncurrentDays"))?;
@@ -348,9 +348,9 @@ fn parse_noncurrent_expiration(
     }
     let retained_version_count = expiration.newer_noncurrent_versions;
     Ok(NoncurrentExpiration {
-        days: parse_positive_integer(days, "NoncurrentDays", ACTION)?,
+        days: parse_positive_integer(days, "NoncurrentDays", ACTION_NAME)?,
         newer: retained_version_count
-            .map(|count| parse_positive_integer(count, "NewerNoncurrentVersions", ACTION))
+            .map(|count| parse_positive_integer(count, "NewerNoncurrentVersions", ACTION_NAME))
             .transpose()?,
     })
 }
@@ -385,7 +385,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     if !first_is_legacy {
         return Ok(());
     }
-    let actions: [(&str, ActionPredicate); 3] = [
+    let action_predicates: [(&str, ActionPredicate); 3] = [
         ("Expiration", |rule| rule.expiration.is_some()),
         ("NoncurrentVersionExpiration", |rule| {
             rule.noncurrent.is_some()
@@ -394,11 +394,11 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
             rule.abort_days.is_some()
         }),
     ];
-    for (action_name, has_action) in actions {
-        let rules = rules
+    for (action_name, has_action) in action_predicates {
+        let rules_with_action = rules
             .iter()
             .filter(|rule| rule.is_enabled && has_action(rule));
-        let mut prefixes: Vec<&str> = rules
+        let mut prefixes: Vec<&str> = rules_with_action
             .filter_map(|rule| rule.filter.prefix.as_deref())
             .collect();
         prefixes.sort_unstable();
@@ -526,7 +526,7 @@ mod tests {
 
     #[test]
     fn rules_round_trip() {
-        for elements in [
+        for rule_body_xml in [
             format!("<Prefix>logs/</Prefix>{EXPIRE_AFTER_ONE_DAY}"),
             format!("{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}"),
             format!("<Filter><Prefix/></Filter>{EXPIRE_AFTER_ONE_DAY}"),
@@ -547,9 +547,9 @@ mod tests {
                 "{EMPTY_FILTER}<NoncurrentVersionExpiration><NewerNoncurrentVersions>500</NewerNoncurrentVersions><NoncurrentDays>2</NoncurrentDays></NoncurrentVersionExpiration><AbortIncompleteMultipartUpload><DaysAfterInitiation>7</DaysAfterInitiation></AbortIncompleteMultipartUpload>"
             ),
         ] {
-            let original_configuration = configuration_from_xml(&rule_xml(&elements));
+            let original_configuration = configuration_from_xml(&rule_xml(&rule_body_xml));
             let rules = parse_rules(original_configuration.clone())
-                .unwrap_or_else(|error| panic!("{elements}: {}", error.message()));
+                .unwrap_or_else(|error| panic!("{rule_body_xml}: {}", error.message()));
             let rules = rules_to_dto(&LifecycleConfig {
                 rules,
                 transition_minimum: None,
@@ -595,7 +595,7 @@ mod tests {
             .collect();
         let (malformed_xml_code, invalid_request_code, invalid_argument_code) =
             ("MalformedXML", "InvalidRequest", "InvalidArgument");
-        for (rules_xml, expected_code, expected_message) in [
+        for (rules_xml, expected_code, expected_message_part) in [
             (too_many_rules, malformed_xml_code, "1000 rules"),
             (
                 rule_xml_with_action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
@@ -763,11 +763,11 @@ mod tests {
             ),
         ] {
             let error =
-                parse_rules(configuration_from_xml(&rules_xml)).expect_err(expected_message);
+                parse_rules(configuration_from_xml(&rules_xml)).expect_err(expected_message_part);
             assert_eq!(error.code(), expected_code, "{rules_xml}");
             assert!(
-                error.message().contains(expected_message),
-                "{expected_message}: {}",
+                error.message().contains(expected_message_part),
+                "{expected_message_part}: {}",
                 error.message()
             );
         }

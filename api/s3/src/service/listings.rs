@@ -15,7 +15,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
 use tenfour_ops::attributes::{
-    STANDARD_STORAGE_CLASS, STORAGE_CLASS_HEADER, encryption, split_attributes,
+    STANDARD_STORAGE_CLASS, STORAGE_CLASS_HEADER, parse_encryption_header, split_attributes,
 };
 use tenfour_ops::encryption::check_checksum_access;
 use tenfour_ops::listing::{self, PageRequest};
@@ -93,8 +93,8 @@ fn to_response_page(
                 etag,
                 modified_ms,
                 checksums,
-                storage_class: class,
-            } => (key, size, etag, modified_ms, checksums, Some(class)),
+                storage_class,
+            } => (key, size, etag, modified_ms, checksums, Some(storage_class)),
             ListEntry::CommonPrefix(prefix) => {
                 response_page.prefixes.push(CommonPrefix {
                     prefix: Some(key_encoding.encode(&prefix)),
@@ -250,7 +250,7 @@ impl Operations {
         attributes
             .owner()
             .filter(|_| are_acls_enabled)
-            .map_or_else(|| bucket_owner.clone(), |id| self.user_dto(id))
+            .map_or_else(|| bucket_owner.clone(), |owner_id| self.user_dto(owner_id))
     }
 
     /// Returns the user who started an upload. Falls back to `owner` if the upload's stored headers
@@ -260,8 +260,11 @@ impl Operations {
         upload_headers: &tenfour_types::Headers,
         owner: &Owner,
     ) -> Initiator {
-        let Owner { id, display_name } = upload::initiator_id(upload_headers)
-            .map_or_else(|| owner.clone(), |id| self.user_dto(&id));
+        let Owner { id, display_name } = upload::initiator_id_from_headers(upload_headers)
+            .map_or_else(
+                || owner.clone(),
+                |initiator_id| self.user_dto(&initiator_id),
+            );
         Initiator { id, display_name }
     }
 
@@ -290,16 +293,16 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let bucket_owner = self.resolve_bucket_owner(&access).await?;
-        let uploads = page
+        let owners_and_uploads = page
             .uploads
             .into_iter()
             .map(|upload| (self.upload_owner(&access, &upload, &bucket_owner), upload));
-        let uploads = uploads.map(|(bucket_owner, upload)| MultipartUpload {
+        let uploads = owners_and_uploads.map(|(upload_owner, upload)| MultipartUpload {
             key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp_to_dto(upload.created_ms)),
-            initiator: Some(self.upload_initiator(&upload.headers, &bucket_owner)),
-            owner: Some(bucket_owner),
+            initiator: Some(self.upload_initiator(&upload.headers, &upload_owner)),
+            owner: Some(upload_owner),
             storage_class: Some(StorageClass::from(
                 upload
                     .headers
@@ -312,7 +315,7 @@ impl Operations {
                 .checksum
                 .map(|(_, is_full_object_checksum)| checksum_type_to_dto(is_full_object_checksum)),
         });
-        let common_prefixes = page.prefixes.iter().map(|prefix| CommonPrefix {
+        let common_prefixes = page.common_prefixes.iter().map(|prefix| CommonPrefix {
             prefix: Some(key_encoding.encode(prefix)),
         });
         let next_marker = page.next_marker.as_ref();
@@ -357,7 +360,7 @@ impl Operations {
         )
         .await
         .map_err(to_s3_error)?;
-        if let Some(encryption) = encryption(&parts_page.upload.headers) {
+        if let Some(encryption) = parse_encryption_header(&parts_page.upload.headers) {
             check_checksum_access(&*self.backend, &access, &encryption)
                 .await
                 .map_err(to_s3_error)?;

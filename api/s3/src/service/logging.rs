@@ -62,14 +62,14 @@ impl Operations {
                 .documents
                 .contains_key(LOGGING_DOCUMENT_NAME)
         {
-            let change = BucketChange::Document {
+            let settings_change = BucketChange::Document {
                 name: LOGGING_DOCUMENT_NAME.to_owned(),
                 text: log_target_json,
             };
-            buckets::change_settings(&*self.backend, &access, change)
+            buckets::change_settings(&*self.backend, &access, settings_change)
                 .await
                 .map_err(to_s3_error)?;
-            self.refresh_config().await;
+            self.refresh_config_best_effort().await;
         }
         Ok(S3Response::new(PutBucketLoggingOutput::default()))
     }
@@ -77,7 +77,7 @@ impl Operations {
     /// Refreshes the cached configuration, so that this gateway applies a changed setting
     /// immediately. Errors are ignored, because the refresh is only a shortcut. Without it, this
     /// gateway picks up the change on its next request, as all other gateways do.
-    pub(super) async fn refresh_config(&self) {
+    pub(super) async fn refresh_config_best_effort(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
@@ -120,7 +120,7 @@ fn check_log_target(
         .for_actions(&[PUT_OBJECT], Some(sample_log_key.as_str()));
     // Drop the condition keys derived from this request's headers, since they do not apply to the
     // log objects.
-    let log_write_request = log_write_request.replacing_condition_keys(
+    let log_write_request = log_write_request.with_replaced_condition_keys(
         &[
             "s3:x-amz-",
             "s3:requestobjecttag",
@@ -198,7 +198,7 @@ fn parse_log_target(logging_config: LoggingEnabled) -> Result<LogTarget, Rejecti
 }
 
 fn log_target_to_dto(log_target: LogTarget) -> LoggingEnabled {
-    let partitioned_format = |date_source| TargetObjectKeyFormat {
+    let partitioned_key_format = |date_source| TargetObjectKeyFormat {
         partitioned_prefix: Some(PartitionedPrefix {
             partition_date_source: Some(PartitionDateSource::from_static(date_source)),
         }),
@@ -210,9 +210,9 @@ fn log_target_to_dto(log_target: LogTarget) -> LoggingEnabled {
             partitioned_prefix: None,
             simple_prefix: Some(SimplePrefix {}),
         }),
-        LogKeyFormat::ByEventTime => Some(partitioned_format(PartitionDateSource::EVENT_TIME)),
+        LogKeyFormat::ByEventTime => Some(partitioned_key_format(PartitionDateSource::EVENT_TIME)),
         LogKeyFormat::ByDeliveryTime => {
-            Some(partitioned_format(PartitionDateSource::DELIVERY_TIME))
+            Some(partitioned_key_format(PartitionDateSource::DELIVERY_TIME))
         }
     };
     LoggingEnabled {

@@ -296,26 +296,26 @@ impl S3 for Operations {
         put_bucket_encryption = on_put_bucket_encryption(): PutBucketEncryptionInput -> PutBucketEncryptionOutput;
         delete_bucket_encryption = on_delete_bucket_encryption(): DeleteBucketEncryptionInput -> DeleteBucketEncryptionOutput;
         get_bucket_website = error_response(settings::NO_SUCH_WEBSITE_ERROR): GetBucketWebsiteInput -> GetBucketWebsiteOutput;
-        put_bucket_website = error_response(settings::WEBSITES_UNSUPPORTED): PutBucketWebsiteInput -> PutBucketWebsiteOutput;
+        put_bucket_website = error_response(settings::WEBSITES_UNSUPPORTED_ERROR): PutBucketWebsiteInput -> PutBucketWebsiteOutput;
         delete_bucket_website = empty_response(): DeleteBucketWebsiteInput -> DeleteBucketWebsiteOutput;
         get_bucket_replication = on_get_bucket_replication(): GetBucketReplicationInput -> GetBucketReplicationOutput;
         put_bucket_replication = on_put_bucket_replication(): PutBucketReplicationInput -> PutBucketReplicationOutput;
         delete_bucket_replication = on_delete_bucket_replication(): DeleteBucketReplicationInput -> DeleteBucketReplicationOutput;
         list_bucket_analytics_configurations = empty_response(): ListBucketAnalyticsConfigurationsInput -> ListBucketAnalyticsConfigurationsOutput;
         get_bucket_analytics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketAnalyticsConfigurationInput -> GetBucketAnalyticsConfigurationOutput;
-        put_bucket_analytics_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketAnalyticsConfigurationInput -> PutBucketAnalyticsConfigurationOutput;
+        put_bucket_analytics_configuration = error_response(settings::ANALYTICS_UNSUPPORTED_ERROR): PutBucketAnalyticsConfigurationInput -> PutBucketAnalyticsConfigurationOutput;
         delete_bucket_analytics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketAnalyticsConfigurationInput -> DeleteBucketAnalyticsConfigurationOutput;
         list_bucket_intelligent_tiering_configurations = empty_response(): ListBucketIntelligentTieringConfigurationsInput -> ListBucketIntelligentTieringConfigurationsOutput;
         get_bucket_intelligent_tiering_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketIntelligentTieringConfigurationInput -> GetBucketIntelligentTieringConfigurationOutput;
-        put_bucket_intelligent_tiering_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketIntelligentTieringConfigurationInput -> PutBucketIntelligentTieringConfigurationOutput;
+        put_bucket_intelligent_tiering_configuration = error_response(settings::ANALYTICS_UNSUPPORTED_ERROR): PutBucketIntelligentTieringConfigurationInput -> PutBucketIntelligentTieringConfigurationOutput;
         delete_bucket_intelligent_tiering_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketIntelligentTieringConfigurationInput -> DeleteBucketIntelligentTieringConfigurationOutput;
         list_bucket_inventory_configurations = empty_response(): ListBucketInventoryConfigurationsInput -> ListBucketInventoryConfigurationsOutput;
         get_bucket_inventory_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketInventoryConfigurationInput -> GetBucketInventoryConfigurationOutput;
-        put_bucket_inventory_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketInventoryConfigurationInput -> PutBucketInventoryConfigurationOutput;
+        put_bucket_inventory_configuration = error_response(settings::ANALYTICS_UNSUPPORTED_ERROR): PutBucketInventoryConfigurationInput -> PutBucketInventoryConfigurationOutput;
         delete_bucket_inventory_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketInventoryConfigurationInput -> DeleteBucketInventoryConfigurationOutput;
         list_bucket_metrics_configurations = empty_response(): ListBucketMetricsConfigurationsInput -> ListBucketMetricsConfigurationsOutput;
         get_bucket_metrics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketMetricsConfigurationInput -> GetBucketMetricsConfigurationOutput;
-        put_bucket_metrics_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketMetricsConfigurationInput -> PutBucketMetricsConfigurationOutput;
+        put_bucket_metrics_configuration = error_response(settings::ANALYTICS_UNSUPPORTED_ERROR): PutBucketMetricsConfigurationInput -> PutBucketMetricsConfigurationOutput;
         delete_bucket_metrics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketMetricsConfigurationInput -> DeleteBucketMetricsConfigurationOutput;
     }
 }

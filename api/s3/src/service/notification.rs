@@ -32,7 +32,7 @@ impl Operations {
         let notification_rules = settings
             .documents
             .get(DOCUMENT_NAME)
-            .map(|text| NotificationRules::from_text(text).0);
+            .map(|rules_text| NotificationRules::from_json(rules_text).0);
         let queue_configurations = notification_rules
             .map(|notification_rules| notification_rules.into_iter().map(rule_to_dto).collect());
         let output = GetBucketNotificationConfigurationOutput {
@@ -73,12 +73,12 @@ impl Operations {
                     .map_err(to_s3_error)?;
             }
         }
-        let rules_text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
-        let change = BucketChange::Document {
+        let rules_text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_json());
+        let settings_change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
             text: rules_text,
         };
-        buckets::change_settings(&*self.backend, &access, change)
+        buckets::change_settings(&*self.backend, &access, settings_change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(

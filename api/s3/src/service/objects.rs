@@ -24,7 +24,7 @@ use tenfour_metadata_client::api::index::DeleteConditions;
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_ops::copy::{CopySourceSpec, CopyTarget, with_source_tags};
 use tenfour_ops::delete::{self, DeleteOutcome, DeleteRequest};
-use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
+use tenfour_ops::encryption::request_headers::SOURCE_SSE_C_HEADERS;
 use tenfour_ops::encryption::{WriteEncryption, bucket_default};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{AccessError, Authorize as _, ReadRange, WriteDestination};
@@ -65,7 +65,7 @@ impl Operations {
             translate::parse_key(&request.input.key).map_err(to_s3_error)?,
             parse_put_precondition(&request.input)?,
         );
-        let conditional_access_request =
+        let write_access_request =
             reading::with_precondition_permission(&*self.backend, &access, &key, &precondition)
                 .await
                 .map_err(to_s3_error)?;
@@ -82,7 +82,7 @@ impl Operations {
         let (put_result, mut response_headers) = self
             .store_body(
                 &request,
-                &conditional_access_request,
+                &write_access_request,
                 (destination, &encryption),
                 default_checksum_kinds,
             )
@@ -90,7 +90,7 @@ impl Operations {
         response_headers.extend(to_header_map(encryption.response_headers()));
         self.add_expiration_header_for_put(
             &mut response_headers,
-            &conditional_access_request,
+            &write_access_request,
             &request,
             put_result.modified_ms,
         );
@@ -129,27 +129,27 @@ impl Operations {
                 ..DeleteObjectOutput::default()
             }));
         }
-        let deletion = DeleteRequest {
+        let delete_request = DeleteRequest {
             key: translate::parse_key(&input.key).map_err(to_s3_error)?,
             version: translate::parse_version_id(input.version_id.as_deref())
                 .map_err(to_s3_error)?,
             conditions: DeleteConditions {
-                object: translate::parse_write_precondition(input.if_match.as_ref(), None)
+                precondition: translate::parse_write_precondition(input.if_match.as_ref(), None)
                     .map_err(to_s3_error)?,
                 modified_s: input
                     .if_match_last_modified_time
-                    .map(translate::modified_time_condition),
-                size: input.if_match_size.map(translate::size_condition),
+                    .map(translate::time_condition_to_seconds),
+                size: input.if_match_size.map(translate::size_condition_to_bytes),
                 ..DeleteConditions::default()
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let outcome = delete::delete_one(&*self.backend, &access, &deletion)
+        let delete_outcome = delete::delete_one(&*self.backend, &access, &delete_request)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteObjectOutput {
-            delete_marker: outcome.is_marker.then_some(true),
-            version_id: outcome
+            delete_marker: delete_outcome.is_delete_marker.then_some(true),
+            version_id: delete_outcome
                 .version_id
                 .map(|id| id.to_string())
                 .or(input.version_id),
@@ -172,30 +172,30 @@ impl Operations {
             )));
         }
         let bypass_governance = request.input.bypass_governance_retention == Some(true);
-        let (mut deleted_objects, mut failures, mut deletions) =
+        let (mut deleted_objects, mut failures, mut pending_deletions) =
             (Vec::new(), Vec::new(), Vec::new());
         for identifier in object_identifiers {
-            match parse_deletion(&identifier, bypass_governance) {
+            match parse_delete_request(&identifier, bypass_governance) {
                 Ok(_)
                     if access.requester().is_anonymous()
                         && !self.is_delete_allowed_by_cached_config(&access, &identifier) =>
                 {
                     failures.push(to_delete_error(&identifier, AccessError::Denied.into()));
                 }
-                Ok(deletion) => deletions.push((deletion, identifier)),
+                Ok(deletion) => pending_deletions.push((deletion, identifier)),
                 Err(rejection) => failures.push(to_delete_error(&identifier, rejection)),
             }
         }
-        if access.requester().is_anonymous() && deletions.is_empty() {
+        if access.requester().is_anonymous() && pending_deletions.is_empty() {
             return Err(to_s3_error(AccessError::Denied));
         }
-        let requested_deletions = deletions
+        let delete_requests = pending_deletions
             .iter()
             .map(|(deletion, _)| deletion.clone())
             .collect();
-        let outcomes = delete::delete_many(&*self.backend, &access, requested_deletions).await;
-        for ((_, identifier), outcome) in deletions.into_iter().zip(outcomes) {
-            match outcome {
+        let delete_results = delete::delete_many(&*self.backend, &access, delete_requests).await;
+        for ((_, identifier), delete_result) in pending_deletions.into_iter().zip(delete_results) {
+            match delete_result {
                 Ok(_) if is_quiet => {}
                 Ok(outcome) => deleted_objects.push(to_deleted_object(identifier, outcome)),
                 Err(error) => failures.push(to_delete_error(&identifier, error.into())),
@@ -224,7 +224,7 @@ impl Operations {
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let source_customer_key = self.parse_customer_key(&request, SOURCE_SSE_C_HEADERS)?;
         let copy_source = CopySourceSpec {
             conditions: source_conditions,
             customer_key: source_customer_key,
@@ -424,12 +424,12 @@ impl Operations {
     ) -> bool {
         let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
             .unwrap_or_default();
-        let access_request = access_request
+        let delete_access_request = access_request
             .for_actions(actions, Some(&identifier.key))
             .with_condition_keys(condition_keys::from_version_id(
                 identifier.version_id.as_deref(),
             ));
-        access_request.check(&self.backend.config()).is_ok()
+        delete_access_request.check(&self.backend.config()).is_ok()
     }
 
     /// Returns whether the requester may both read the source's tags and write tags to the
@@ -462,13 +462,13 @@ impl Operations {
 /// caller may set a range and conditions afterwards.
 pub(super) fn parse_copy_source<T>(
     request: &S3Request<T>,
-    source: &CopySource,
+    copy_source_dto: &CopySource,
 ) -> S3Result<CopySourceSpec> {
     let CopySource::Bucket {
         bucket,
         key,
         version_id,
-    } = source
+    } = copy_source_dto
     else {
         return Err(to_s3_error(errors::not_implemented(
             "An access point as the source of a copy",
@@ -488,7 +488,7 @@ pub(super) fn parse_copy_source<T>(
         key: translate::parse_key(key).map_err(to_s3_error)?,
         version: translate::parse_version_id(version_id.as_deref()).map_err(to_s3_error)?,
         range: ReadRange::All,
-        conditions: tenfour_ops::conditions::Conditions::default(),
+        conditions: tenfour_ops::conditions::ReadConditions::default(),
         customer_key: None,
     })
 }
@@ -503,7 +503,7 @@ pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
     ExpectedDigests::from_headers(headers).is_ok_and(|digests| digests.kind().is_some())
 }
 
-fn parse_deletion(
+fn parse_delete_request(
     identifier: &ObjectIdentifier,
     bypass_governance: bool,
 ) -> Result<DeleteRequest, Rejection> {
@@ -515,14 +515,14 @@ fn parse_deletion(
         key: translate::parse_key(&identifier.key)?,
         version: translate::parse_version_id(identifier.version_id.as_deref())?,
         conditions: DeleteConditions {
-            object: expected_etag.map_or(Precondition::None, |expected_etag| {
+            precondition: expected_etag.map_or(Precondition::None, |expected_etag| {
                 Precondition::Match(expected_etag.into_iter().collect())
             }),
             modified_s: identifier
                 .last_modified_time
                 .clone()
-                .map(translate::modified_time_condition),
-            size: identifier.size.map(translate::size_condition),
+                .map(translate::time_condition_to_seconds),
+            size: identifier.size.map(translate::size_condition_to_bytes),
             ..DeleteConditions::default()
         },
         bypass_governance,
@@ -534,14 +534,16 @@ fn to_deleted_object(
     identifier: ObjectIdentifier,
     DeleteOutcome {
         version_id,
-        is_marker,
+        is_delete_marker,
     }: DeleteOutcome,
 ) -> DeletedObject {
     DeletedObject {
         key: echo_if_valid_xml(&identifier.key),
         version_id: identifier.version_id,
-        delete_marker: is_marker.then_some(true),
-        delete_marker_version_id: version_id.filter(|_| is_marker).map(|id| id.to_string()),
+        delete_marker: is_delete_marker.then_some(true),
+        delete_marker_version_id: version_id
+            .filter(|_| is_delete_marker)
+            .map(|id| id.to_string()),
     }
 }
 

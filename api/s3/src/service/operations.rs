@@ -46,7 +46,7 @@ impl Operations {
         rules: &RequestRules,
         rdma_token_service: Arc<TokenService>,
     ) -> Self {
-        let copy_limiter = Arc::new(CopyLimiter::new(backend.memory_bytes()));
+        let copy_limiter = Arc::new(CopyLimiter::new(backend.free_memory_bytes()));
         let region = rules.region.as_str().into();
         let virtual_host_domain = rules.domain.as_deref().map(Arc::from);
         let anonymous_upload_permits = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
@@ -148,18 +148,18 @@ pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_checksum_kinds: &[ChecksumKind],
 ) -> S3Result<(BodySource<Incoming>, bool)> {
-    let body = request.extensions.get::<RawBody>();
+    let raw_body = request.extensions.get::<RawBody>();
     let expected_digests = ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
     let requester = requester(request)?;
     let amz_date = header(request, "x-amz-date").unwrap_or_default();
-    let opened_body = body.and_then(|body| {
-        let body_source = body.open(
+    let opened_body = raw_body.and_then(|raw_body| {
+        let body_source = raw_body.open(
             expected_digests,
             requester.secret_key(),
             amz_date,
             default_checksum_kinds,
         )?;
-        Some((body_source, body.has_signed_chunks()))
+        Some((body_source, raw_body.has_signed_chunks()))
     });
     // `RawBody` is missing only if `guard::admit_request` did not recognise the URL path as an
     // object path.

@@ -17,7 +17,9 @@ use tenfour_ops::stored_acls::{OWNERSHIP_DOCUMENT, bucket_acl, ownership};
 use tenfour_ops::transfer::Authorize as _;
 
 /// Parses the `x-amz-object-ownership` header of CreateBucket.
-pub(super) fn parse_ownership(header_value: Option<&str>) -> Result<Option<Ownership>, Rejection> {
+pub(super) fn parse_ownership_header(
+    header_value: Option<&str>,
+) -> Result<Option<Ownership>, Rejection> {
     let invalid_header_error = || {
         errors::rejection(
             S3ErrorCode::InvalidArgument,

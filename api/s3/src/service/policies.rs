@@ -85,7 +85,7 @@ impl Operations {
         let policy = parse_policy(&policy_text, &request.input.bucket).map_err(to_s3_error)?;
         let bind_result =
             iam_directory(&self.backend.config()).bind_bucket_policy_principals(&policy);
-        let bind_result =
+        let principal_ids =
             bind_result.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
         if policy.is_public() && PublicAccessBlock::from_settings(&settings).block_public_policy {
             let message = "Access Denied: the policy is public, and the bucket's public access block \
@@ -95,12 +95,13 @@ impl Operations {
                 message,
             )));
         }
-        let document = StoredPolicy {
+        let policy_document = StoredPolicy {
             text: &policy_text,
-            principal_ids: bind_result,
+            principal_ids,
         }
         .to_document(self.backend.feature_level());
-        self.set_setting(&access, POLICY_DOCUMENT, document).await?;
+        self.set_setting(&access, POLICY_DOCUMENT, policy_document)
+            .await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
 

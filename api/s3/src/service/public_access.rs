@@ -30,7 +30,7 @@ impl Operations {
                     message,
                 )));
             }
-            Some(text) => parse_document(text).map_err(to_s3_error)?,
+            Some(configuration_xml) => parse_document(configuration_xml).map_err(to_s3_error)?,
             None => block_all_configuration(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {

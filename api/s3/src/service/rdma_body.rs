@@ -20,7 +20,9 @@ use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
 use std::sync::atomic::Ordering;
-use tenfour_api_rdma::token::{DeliverError, DescriptorMemory, ExpectedChecksums, TransferError};
+use tenfour_api_rdma::token::{
+    DescriptorMemory, ExpectedChecksums, TransferError, WriteToClientError,
+};
 use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
@@ -54,13 +56,17 @@ pub(super) fn requested_body_transport(headers: &HeaderMap) -> S3Result<BodyTran
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
-    let Some((name, value)) = find_vendor_descriptor(headers) else {
+    let Some((header_name, value)) = find_vendor_descriptor(headers) else {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(transport) if name == RDMA_INFO_HEADER || name == DELL_DESCRIPTOR_HEADER => transport,
+        Ok(transport)
+            if header_name == RDMA_INFO_HEADER || header_name == DELL_DESCRIPTOR_HEADER =>
+        {
+            transport
+        }
         _ => BodyTransport::Declined(format!(
-            "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
+            "The header {header_name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
     })
 }
@@ -82,11 +88,12 @@ fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderVa
 }
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
-    let invalid_descriptor_error = |message: String| to_s3_error(TransferError::Invalid(message));
-    let text = value.to_str().map_err(|_| {
+    let invalid_descriptor_error =
+        |message: String| to_s3_error(TransferError::InvalidDescriptor(message));
+    let descriptor_text = value.to_str().map_err(|_| {
         invalid_descriptor_error("The RDMA descriptor contains invalid characters.".to_owned())
     })?;
-    Ok(match text.parse().map_err(|error| invalid_descriptor_error(format!("The RDMA descriptor (token) is not valid: {error}.")))? {
+    Ok(match descriptor_text.parse().map_err(|error| invalid_descriptor_error(format!("The RDMA descriptor (token) is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match DescriptorMemory::from_dc_descriptor(&descriptor) {
             Some(client_memory) => BodyTransport::Rdma(client_memory),
@@ -202,15 +209,15 @@ impl Operations {
             )
             .await;
         let put_result = put_result.map_err(|error| map_write_error(error, has_signed_chunks))?;
-        let mut headers = headers::transport_headers(put_result.transports);
+        let mut response_headers = headers::transport_headers(put_result.transports);
         if let Some(reason) = decline_reason {
             self.rdma_token_service
                 .counters()
                 .declined_requests
                 .fetch_add(1, Ordering::Relaxed);
-            add_declined_headers(&mut headers, &reason);
+            add_declined_headers(&mut response_headers, &reason);
         }
-        Ok((put_result, headers))
+        Ok((put_result, response_headers))
     }
 
     async fn store_by_rdma<T>(
@@ -259,26 +266,27 @@ impl Operations {
             .rdma_token_service
             .open_body_from_client_memory(&access_key, &client_memory, expected_checksums)
             .await;
-        let mut open_result =
+        let mut rdma_source =
             open_result.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
         let put_result = encryption
             .store(
                 &*self.backend,
                 access_request,
                 destination,
-                &mut open_result,
+                &mut rdma_source,
             )
             .await;
         if put_result.is_err() {
-            open_result.drain_transfers().await;
+            rdma_source.drain_transfers().await;
         }
         let put_result = put_result.map_err(|error| {
-            to_s3_error(self.count_and_convert_error(open_result.take_rejection(error)))
+            to_s3_error(self.count_and_convert_error(rdma_source.take_rejection(error)))
         })?;
         let counters = self.rdma_token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
-        let headers = record_transfer(counters, "200", client_memory.bytes, put_result.transports);
-        Ok((put_result, headers))
+        let response_headers =
+            record_transfer(counters, "200", client_memory.bytes, put_result.transports);
+        Ok((put_result, response_headers))
     }
 
     /// Writes an object or range into the client's memory, and updates `headers` for a response
@@ -291,7 +299,7 @@ impl Operations {
         request: &S3Request<T>,
         client_memory: &DescriptorMemory,
         body: &mut dyn BodyStream,
-        (headers, is_partial, byte_count, shard_transports): (
+        (headers, is_range_read, byte_count, shard_transports): (
             &mut HeaderMap,
             bool,
             u64,
@@ -306,7 +314,7 @@ impl Operations {
             .await
         {
             Ok(()) => {}
-            Err(DeliverError::Transfer(TransferError::NotSupported(reason))) => {
+            Err(WriteToClientError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
             Err(error) => return Err(to_s3_error(self.count_and_convert_error(error))),
@@ -315,7 +323,7 @@ impl Operations {
         counters.gets.fetch_add(1, Ordering::Relaxed);
         headers.extend(record_transfer(
             counters,
-            if is_partial { "206" } else { "200" },
+            if is_range_read { "206" } else { "200" },
             byte_count,
             shard_transports,
         ));
@@ -329,7 +337,7 @@ impl Operations {
     pub(super) fn fall_back_to_http<T>(
         &self,
         request: &S3Request<T>,
-        headers: &mut HeaderMap,
+        response_headers: &mut HeaderMap,
         decline_reason: String,
     ) -> S3Result<()> {
         if !request.headers.contains_key(TOKEN) {
@@ -341,7 +349,7 @@ impl Operations {
             .counters()
             .declined_requests
             .fetch_add(1, Ordering::Relaxed);
-        add_declined_headers(headers, &decline_reason);
+        add_declined_headers(response_headers, &decline_reason);
         Ok(())
     }
 

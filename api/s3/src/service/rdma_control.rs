@@ -131,7 +131,8 @@ impl RdmaControlRoute {
         request: &S3Request<Body>,
         requester: &Requester,
     ) -> Result<ControlResponse, Rejection> {
-        let (headers, access_key) = (SingleValueHeaders(&request.headers), &*requester.access_key);
+        let (headers, access_key_id) =
+            (SingleValueHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
         if ![
             CONNECT_PATH,
@@ -169,7 +170,7 @@ impl RdmaControlRoute {
                     Connect::from_headers(&headers).map_err(control_error_to_rejection)?;
                 let connect_response = self
                     .rdma_service
-                    .connect(access_key, &connect_request)
+                    .connect(access_key_id, &connect_request)
                     .await?;
                 Ok(ControlResponse::new(
                     StatusCode::OK,
@@ -178,7 +179,7 @@ impl RdmaControlRoute {
             }
             DISCONNECT_PATH => {
                 self.rdma_service.disconnect(
-                    access_key,
+                    access_key_id,
                     parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
@@ -186,7 +187,7 @@ impl RdmaControlRoute {
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error_to_rejection)?;
                 self.rdma_service.cancel_transfer(
-                    access_key,
+                    access_key_id,
                     parse_session_id(&headers).map_err(control_error_to_rejection)?,
                 );
                 let response_headers = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
@@ -213,25 +214,25 @@ impl RdmaControlRoute {
     ) -> Result<ControlResponse, Rejection> {
         let prepare_request =
             PrepareRequest::from_headers(headers).map_err(control_error_to_rejection)?;
-        let target = TransferTarget::from_prepare(&prepare_request)?;
-        let access_request = target.access_request(requester, prepare_request.op)?;
+        let transfer_object = TransferObject::from_prepare(&prepare_request)?;
+        let access_request = transfer_object.access_request(requester, prepare_request.op)?;
         let access_request = authorize_before_body(
             &*self.backend,
             access_request,
-            Some(&target.key),
-            target.version,
+            Some(&transfer_object.key),
+            transfer_object.version,
         )
         .await?;
         if let Some(reason) = self.rdma_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
-        match (prepare_request.op, target.part) {
+        match (prepare_request.op, transfer_object.upload_id_and_part) {
             (TransferDirection::Get, _) => {
                 let mut object = open(
                     &*self.backend,
                     &access_request,
-                    &target.key,
-                    target.version,
+                    &transfer_object.key,
+                    transfer_object.version,
                     ReadRange::Head,
                 )
                 .await?;
@@ -249,7 +250,7 @@ impl RdmaControlRoute {
                 }
             }
             (TransferDirection::Put, Some((upload_id, _))) => {
-                self.load_part_settings(&access_request, &target.key, upload_id)
+                self.load_part_settings(&access_request, &transfer_object.key, upload_id)
                     .await?;
             }
             (TransferDirection::Put, None) => {}
@@ -275,15 +276,16 @@ impl RdmaControlRoute {
             .rdma_service
             .take_and_connect_transfer(&requester.access_key, &ready_request)
             .await?;
-        let target = TransferTarget::from_prepare(transfer.prepare_request())?;
-        let access_request = target.access_request(requester, transfer.prepare_request().op)?;
+        let transfer_object = TransferObject::from_prepare(transfer.prepare_request())?;
+        let access_request =
+            transfer_object.access_request(requester, transfer.prepare_request().op)?;
         let (transfer_headers, etag) = match transfer.prepare_request().op {
             TransferDirection::Get => {
-                self.transfer_to_client(&access_request, &target, &transfer)
+                self.transfer_to_client(&access_request, &transfer_object, &transfer)
                     .await?
             }
             TransferDirection::Put => {
-                self.transfer_from_client(&access_request, target, &mut transfer)
+                self.transfer_from_client(&access_request, transfer_object, &mut transfer)
                     .await?
             }
         };
@@ -303,7 +305,7 @@ impl RdmaControlRoute {
     async fn transfer_to_client(
         &self,
         access_request: &AccessRequest,
-        target: &TransferTarget,
+        transfer_object: &TransferObject,
         transfer: &NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
         let PrepareRequest { bytes, offset, .. } = *transfer.prepare_request();
@@ -311,8 +313,8 @@ impl RdmaControlRoute {
         let mut object = open(
             &*self.backend,
             access_request,
-            &target.key,
-            target.version,
+            &transfer_object.key,
+            transfer_object.version,
             range,
         )
         .await?;
@@ -327,7 +329,7 @@ impl RdmaControlRoute {
             access_request,
             &mut object,
             None,
-            ReadScope::Bytes,
+            ReadScope::Data,
         )
         .await?;
         transfer.write_to_client(&mut *object.body, bytes).await?;
@@ -343,20 +345,20 @@ impl RdmaControlRoute {
     async fn transfer_from_client(
         &self,
         access_request: &AccessRequest,
-        target: TransferTarget,
+        transfer_object: TransferObject,
         transfer: &mut NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
         let byte_count = transfer.prepare_request().bytes;
-        let (destination, checksum_kind, encryption) = match target.part {
+        let (destination, checksum_kind, encryption) = match transfer_object.upload_id_and_part {
             Some((upload_id, part_number)) => {
                 let (checksum_kind, encryption) = self
-                    .load_part_settings(access_request, &target.key, upload_id)
+                    .load_part_settings(access_request, &transfer_object.key, upload_id)
                     .await?;
                 (
                     WriteDestination::Part {
-                        key: target.key,
-                        upload: upload_id,
-                        number: part_number,
+                        key: transfer_object.key,
+                        upload_id,
+                        part_number,
                     },
                     checksum_kind,
                     encryption,
@@ -367,7 +369,7 @@ impl RdmaControlRoute {
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
                 encryption.add_to_headers(&mut headers);
                 let destination = WriteDestination::Object {
-                    key: target.key,
+                    key: transfer_object.key,
                     headers,
                     precondition,
                 };
@@ -419,18 +421,18 @@ impl RdmaControlRoute {
 }
 
 /// The object or part that a transfer reads or writes.
-struct TransferTarget {
+struct TransferObject {
     bucket: String,
     key: ObjectKey,
     /// The upload id and part number, for UploadPart.
-    part: Option<(UploadId, u32)>,
+    upload_id_and_part: Option<(UploadId, u32)>,
     /// The version to read, for a GET.
     version: Option<VersionRef>,
     /// The version id as the client sent it.
     raw_version_id: Option<String>,
 }
 
-impl TransferTarget {
+impl TransferObject {
     fn from_prepare(prepare_request: &PrepareRequest) -> Result<Self, Rejection> {
         let invalid_argument =
             |message: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, message);
@@ -450,7 +452,7 @@ impl TransferTarget {
                 .ok_or_else(malformed_target_error)
         };
         let query = Query::parse(Some(query)).ok_or_else(malformed_target_error)?;
-        let part = match (
+        let upload_id_and_part = match (
             prepare_request.op,
             query.get("uploadId"),
             query.get("partNumber"),
@@ -478,7 +480,7 @@ impl TransferTarget {
             .map(str::to_owned);
         let version = translate::parse_version_id(raw_version_id.as_deref())?;
         if query.parameter_count()
-            != if part.is_some() {
+            != if upload_id_and_part.is_some() {
                 2
             } else {
                 usize::from(version.is_some())
@@ -496,7 +498,7 @@ impl TransferTarget {
         Ok(Self {
             bucket: decode_non_empty(bucket)?,
             key: translate::parse_key(&decode_non_empty(key)?)?,
-            part,
+            upload_id_and_part,
             version,
             raw_version_id,
         })
@@ -507,7 +509,7 @@ impl TransferTarget {
         requester: &Requester,
         direction: TransferDirection,
     ) -> Result<AccessRequest, Rejection> {
-        let operation_name = match (direction, self.part) {
+        let operation_name = match (direction, self.upload_id_and_part) {
             (TransferDirection::Get, _) => "GetObject",
             (TransferDirection::Put, Some(_)) => "UploadPart",
             (TransferDirection::Put, None) => "PutObject",
@@ -534,7 +536,7 @@ fn control_error_to_rejection(error: ControlError) -> Rejection {
             .with_header(PROTOCOL_STATUS, "unsupported")
             .with_header(REPLY, "501"),
         ControlError::NotReliable => TransferError::NotSupported(message).into(),
-        ControlError::Token(_) => TransferError::Invalid(message).into(),
+        ControlError::Token(_) => TransferError::InvalidDescriptor(message).into(),
         ControlError::Missing(_) | ControlError::Malformed(..) => {
             errors::rejection(S3ErrorCode::InvalidArgument, message)
         }
@@ -545,7 +547,7 @@ fn control_error_to_rejection(error: ControlError) -> Rejection {
 /// That header tells clients of AMD's hipObject library (protocol `hipobj-rc-v2`) that RDMA is not
 /// supported.
 fn with_unsupported_status_header(error: Rejection) -> Rejection {
-    if error.status() == Some(501) {
+    if error.status_override() == Some(501) {
         error.with_header(PROTOCOL_STATUS, "unsupported")
     } else {
         error

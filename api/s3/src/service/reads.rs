@@ -18,7 +18,7 @@ use s3s::dto::{
 };
 use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::CustomerKey;
-use tenfour_ops::conditions::Conditions;
+use tenfour_ops::conditions::ReadConditions;
 use tenfour_ops::lifecycle::LifecycleObject;
 use tenfour_ops::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
 use tenfour_ops::requester::{AccessRequest, Requester};
@@ -41,7 +41,7 @@ fn build_read_request<T>(
     range_header: Option<Range>,
     part_number: Option<i32>,
     version_id: Option<&String>,
-    conditions: Conditions,
+    conditions: ReadConditions,
     customer_key: Option<CustomerKey>,
 ) -> S3Result<ReadRequest> {
     let version =
@@ -75,7 +75,7 @@ impl Operations {
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let overridden_headers = header_overrides(&request.uri, access.requester())?;
+        let response_header_overrides = parse_header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_read_conditions(
@@ -115,12 +115,12 @@ impl Operations {
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
             part_count: input.part_number.and(part_count),
-            range: response_range(requested_range, range, manifest.size),
+            range: range_for_content_range(requested_range, range, manifest.size),
             include_checksums: input.checksum_mode.is_some(),
-            header_overrides: &overridden_headers,
+            header_overrides: &response_header_overrides,
             customer_key: read_request.customer_key.as_ref(),
         };
-        let mut headers = header_inputs.headers();
+        let mut headers = header_inputs.build_headers();
         if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
             headers.extend(
                 self.part_checksum_headers(&access, &key, &header_inputs)
@@ -170,7 +170,7 @@ impl Operations {
         let body_stream = if has_empty_body {
             StreamingBlob::from(Body::empty())
         } else {
-            prefetched_stream(body).await?
+            prefetch_and_stream_body(body).await?
         };
         let output = GetObjectOutput {
             body: Some(body_stream),
@@ -185,7 +185,7 @@ impl Operations {
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let overridden_headers = header_overrides(&request.uri, access.requester())?;
+        let response_header_overrides = parse_header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_read_conditions(
@@ -229,23 +229,23 @@ impl Operations {
             _ => {
                 let size = manifest.size;
                 requested_range
-                    .resolve(size)
+                    .to_byte_range(size)
                     .ok_or_else(|| to_s3_error(ReadError::InvalidRange { size }))?
             }
         };
-        let resolved_range = response_range(requested_range, resolved_range, manifest.size);
+        let range = range_for_content_range(requested_range, resolved_range, manifest.size);
         let header_inputs = ObjectHeaderInputs {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
             part_count: input.part_number.and(part_count),
-            range: resolved_range,
+            range,
             include_checksums: read_request.wants_checksums,
-            header_overrides: &overridden_headers,
+            header_overrides: &response_header_overrides,
             customer_key: read_request.customer_key.as_ref(),
         };
-        let is_partial = resolved_range.is_some();
-        let mut headers = header_inputs.headers();
+        let is_partial = range.is_some();
+        let mut headers = header_inputs.build_headers();
         if header_inputs.include_checksums && matches!(requested_range, ReadRange::Part(_)) {
             headers.extend(
                 self.part_checksum_headers(&access, &key, &header_inputs)
@@ -340,7 +340,7 @@ fn not_modified_error(
         header_overrides: &[],
         customer_key: None,
     };
-    let mut headers = header_inputs.headers();
+    let mut headers = header_inputs.build_headers();
     headers.remove("content-length");
     headers.remove("content-type");
     error.set_headers(headers);
@@ -349,7 +349,7 @@ fn not_modified_error(
 
 /// Returns the range to report in `Content-Range`. Returns `None` if the request did not ask for a
 /// range or a part, or if the object is empty.
-fn response_range(
+fn range_for_content_range(
     requested_range: ReadRange,
     resolved_range: (u64, u64),
     object_size: u64,
@@ -363,7 +363,10 @@ fn response_range(
 
 /// Parses the `response-*` query parameters, which override response headers. Only signed requests
 /// may use them. Otherwise anyone could choose how a browser interprets a public object.
-fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
+fn parse_header_overrides(
+    uri: &Uri,
+    requester: &Requester,
+) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
     let query_value = |parameter_name: &str| {
         query
@@ -374,8 +377,8 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
     let requested_overrides = OVERRIDABLE_HEADERS
         .into_iter()
         .filter_map(|(name, parameter)| Some((name, query_value(parameter)?)));
-    let overridden_headers: Vec<_> = requested_overrides.collect();
-    if requester.is_anonymous() && !overridden_headers.is_empty() {
+    let response_header_overrides: Vec<_> = requested_overrides.collect();
+    if requester.is_anonymous() && !response_header_overrides.is_empty() {
         let message =
             "Request specific response headers cannot be used for anonymous GET requests.";
         return Err(to_s3_error(errors::rejection(
@@ -383,12 +386,12 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
             message,
         )));
     }
-    Ok(overridden_headers)
+    Ok(response_header_overrides)
 }
 
 /// Returns the body as a stream. The first chunk is read in advance, so that an unreadable object
 /// fails with an HTTP error status instead of a truncated response.
-async fn prefetched_stream(mut body: Box<dyn BodyStream>) -> S3Result<StreamingBlob> {
+async fn prefetch_and_stream_body(mut body: Box<dyn BodyStream>) -> S3Result<StreamingBlob> {
     let first_chunk = body.next().await.transpose().map_err(to_s3_error)?;
     Ok(stream_body(first_chunk, body))
 }
@@ -396,7 +399,7 @@ async fn prefetched_stream(mut body: Box<dyn BodyStream>) -> S3Result<StreamingB
 /// Streams the body. A read error closes the connection, since the status and `Content-Length` have
 /// already been sent.
 fn stream_body(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> StreamingBlob {
-    let frames = futures::stream::unfold(
+    let http_frames = futures::stream::unfold(
         (first_chunk, Some(body)),
         |(first_chunk, body)| async move {
             let mut body = body?;
@@ -416,5 +419,5 @@ fn stream_body(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> Streami
             }
         },
     );
-    StreamingBlob::from(Body::http_body_unsync(StreamBody::new(frames)))
+    StreamingBlob::from(Body::http_body_unsync(StreamBody::new(http_frames)))
 }

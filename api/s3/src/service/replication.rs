@@ -113,19 +113,25 @@ impl Operations {
             );
             return Err(Rejection::new("AccessDenied", message));
         }
-        let Some(destination_check) = self.backend.replication_destination_check() else {
+        let Some(destination_checker) = self.backend.replication_destination_check() else {
             let message = "Replication is not enabled on this gateway.";
             return Err(Rejection::new("NotImplemented", message));
         };
-        destination_check.check(&bucket, &destination).await?;
-        let previous_replication = ReplicationConfig::from_settings(&settings);
+        destination_checker.check(&bucket, &destination).await?;
+        let previous_replication_config = ReplicationConfig::from_settings(&settings);
         let xml = serialize_document(&configuration)?;
-        let new_replication =
-            ReplicationConfig::new(destination, rules, xml, previous_replication.as_deref());
-        Ok(
-            buckets::change_settings(&*self.backend, access, new_replication.to_bucket_change())
-                .await?,
+        let new_replication_config = ReplicationConfig::new(
+            destination,
+            rules,
+            xml,
+            previous_replication_config.as_deref(),
+        );
+        Ok(buckets::change_settings(
+            &*self.backend,
+            access,
+            new_replication_config.to_bucket_change(),
         )
+        .await?)
     }
 
     pub(super) async fn on_delete_bucket_replication(
@@ -209,13 +215,13 @@ fn parse_destination(role: &str, bucket_arn: &str) -> Result<ReplicationDestinat
              arn:aws:iam::ACCOUNT:role/NAME.",
         ));
     }
-    let bucket = bucket_arn
+    let bucket_name = bucket_arn
         .strip_prefix("arn:aws:s3:::")
         .filter(|name| BucketName::new(name).is_ok())
         .ok_or_else(|| invalid_argument("The destination Bucket must be arn:aws:s3:::NAME."))?;
     Ok(ReplicationDestination {
         remote: remote_name.to_owned(),
-        bucket: bucket.to_owned(),
+        bucket: bucket_name.to_owned(),
     })
 }
 
@@ -241,14 +247,14 @@ fn parse_rule(rule_dto: &ReplicationRule) -> Result<Rule, Rejection> {
         .source_selection_criteria
         .as_ref()
         .and_then(|criteria| criteria.sse_kms_encrypted_objects.as_ref());
-    let existing_objects = rule_dto.existing_object_replication.as_ref();
+    let existing_object_replication = rule_dto.existing_object_replication.as_ref();
     let filter = RuleFilter {
         prefix,
         tags,
         includes_markers: replicates_delete_markers,
         includes_kms: kms_criterion
             .map_or(Ok(true), |kms| parse_is_enabled(kms.status.as_str()))?,
-        includes_existing: existing_objects.map_or(Ok(false), |existing_objects| {
+        includes_existing: existing_object_replication.map_or(Ok(false), |existing_objects| {
             parse_is_enabled(existing_objects.status.as_str())
         })?,
     };
@@ -382,9 +388,9 @@ mod tests {
             let destination = if has_destination { "" } else { DESTINATION_XML };
             format!("<Rule><Status>Enabled</Status>{rule_body}{destination}</Rule>")
         };
-        let rule_bodies: String = rule_bodies.iter().map(to_rule_xml).collect();
+        let rules_xml: String = rule_bodies.iter().map(to_rule_xml).collect();
         let xml = format!(
-            "<ReplicationConfiguration><Role>{role}</Role>{rule_bodies}</ReplicationConfiguration>"
+            "<ReplicationConfiguration><Role>{role}</Role>{rules_xml}</ReplicationConfiguration>"
         );
         parse_configuration(&mut parse_document(&xml).unwrap())
     }
@@ -451,11 +457,13 @@ mod tests {
                 "NotImplemented",
             ),
         ];
-        for (rules, expected_code) in cases {
+        for (rule_bodies, expected_code) in cases {
             assert_eq!(
-                parse_configuration_xml("west", rules).unwrap_err().code(),
+                parse_configuration_xml("west", rule_bodies)
+                    .unwrap_err()
+                    .code(),
                 expected_code,
-                "{rules:?}"
+                "{rule_bodies:?}"
             );
         }
         let url_as_role_result = parse_configuration_xml("http://host:9000", &[""]);

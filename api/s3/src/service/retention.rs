@@ -24,8 +24,8 @@ use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
 /// Maximum default retention period of a bucket. The limit is the same as in AWS S3.
-const RETENTION_DAYS_MAX: i32 = 36_500;
-const RETENTION_YEARS_MAX: i32 = 100;
+const DEFAULT_RETENTION_DAYS_MAX: i32 = 36_500;
+const DEFAULT_RETENTION_YEARS_MAX: i32 = 100;
 
 impl Operations {
     pub(super) async fn on_get_object_lock_configuration(
@@ -46,7 +46,7 @@ impl Operations {
         })?;
         let object_lock_configuration = Some(ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
-            rule: object_lock.default.map(default_retention_to_dto),
+            rule: object_lock.default_retention.map(default_retention_to_dto),
         });
         Ok(S3Response::new(GetObjectLockConfigurationOutput {
             object_lock_configuration,
@@ -97,8 +97,8 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectRetentionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let parse_result = parse_retention(input.retention.unwrap_or_default());
-        let access_with_condition_keys = match &parse_result {
+        let retention_result = parse_retention(input.retention.unwrap_or_default());
+        let access_with_condition_keys = match &retention_result {
             Ok(Some(Retention { mode, until_ms })) => {
                 let (mode, retain_until) = (
                     attributes::retention_mode_name(*mode),
@@ -115,7 +115,7 @@ impl Operations {
         retention::require_object_lock(&*self.backend, &access_with_condition_keys)
             .await
             .map_err(to_s3_error)?;
-        let parse_result = parse_result.map_err(to_s3_error)?;
+        let new_retention = retention_result.map_err(to_s3_error)?;
         let bypass_governance = input.bypass_governance_retention == Some(true);
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
@@ -125,7 +125,7 @@ impl Operations {
             &access_with_condition_keys,
             &key,
             version,
-            parse_result,
+            new_retention,
             bypass_governance,
         )
         .await
@@ -169,10 +169,10 @@ impl Operations {
         retention::require_object_lock(&*self.backend, &access_with_condition_keys)
             .await
             .map_err(to_s3_error)?;
-        let legal_hold =
+        let is_hold_on =
             status.and_then(|status| attributes::parse_legal_hold(status.as_str()).ok());
         let change =
-            AttributeChange::LegalHold(legal_hold.ok_or_else(|| to_s3_error(malformed_xml()))?);
+            AttributeChange::LegalHold(is_hold_on.ok_or_else(|| to_s3_error(malformed_xml()))?);
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
@@ -199,12 +199,12 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let key = translate::parse_key(key).map_err(to_s3_error)?;
-        let raw_version_id = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
         let object = open(
             &*self.backend,
             access_request,
             &key,
-            raw_version_id,
+            version,
             ReadRange::Head,
         )
         .await
@@ -301,8 +301,8 @@ fn parse_object_lock(configuration: ObjectLockConfiguration) -> Result<ObjectLoc
     let default_retention = rule.default_retention.ok_or_else(malformed_xml)?;
     let mode = parse_mode(default_retention.mode.as_ref().ok_or_else(malformed_xml)?)?;
     let (period, max_period, is_years) = match (default_retention.days, default_retention.years) {
-        (Some(days), None) => (days, RETENTION_DAYS_MAX, false),
-        (None, Some(years)) => (years, RETENTION_YEARS_MAX, true),
+        (Some(days), None) => (days, DEFAULT_RETENTION_DAYS_MAX, false),
+        (None, Some(years)) => (years, DEFAULT_RETENTION_YEARS_MAX, true),
         _ => return Err(malformed_xml()),
     };
     let invalid_period_error =
@@ -312,10 +312,10 @@ fn parse_object_lock(configuration: ObjectLockConfiguration) -> Result<ObjectLoc
             "Default retention period must be a positive integer value.".to_owned(),
         ),
         Ok(_) if period > max_period => invalid_period_error(format!(
-            "Default retention period must be at most {RETENTION_DAYS_MAX} days or {RETENTION_YEARS_MAX} years."
+            "Default retention period must be at most {DEFAULT_RETENTION_DAYS_MAX} days or {DEFAULT_RETENTION_YEARS_MAX} years."
         )),
         Ok(valid_period) => Ok(ObjectLock {
-            default: Some(DefaultRetention {
+            default_retention: Some(DefaultRetention {
                 mode,
                 period: valid_period,
                 is_years,
@@ -349,19 +349,15 @@ mod tests {
         years: Option<i32>,
         mode_name: &'static str,
     ) -> Result<Option<DefaultRetention>, String> {
-        let mode_name = Some(ObjectLockRetentionMode::from_static(mode_name));
-        let input = ObjectLockConfiguration {
+        let mode = Some(ObjectLockRetentionMode::from_static(mode_name));
+        let configuration = ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
             rule: Some(ObjectLockRule {
-                default_retention: Some(dto::DefaultRetention {
-                    days,
-                    mode: mode_name,
-                    years,
-                }),
+                default_retention: Some(dto::DefaultRetention { days, mode, years }),
             }),
         };
-        parse_object_lock(input)
-            .map(|lock| lock.default)
+        parse_object_lock(configuration)
+            .map(|lock| lock.default_retention)
             .map_err(|error| error.code().to_owned())
     }
 

@@ -40,13 +40,13 @@ pub(super) const NO_SUCH_CONFIGURATION_ERROR: FixedError = (
     404,
     "The specified configuration does not exist.",
 );
-pub(super) const WEBSITES_UNSUPPORTED: FixedError = (
+pub(super) const WEBSITES_UNSUPPORTED_ERROR: FixedError = (
     "NotImplemented",
     501,
     "Static website hosting is not supported. Put a web server or a CDN that signs its requests \
      in front of the gateway.",
 );
-pub(super) const REPORTS_UNSUPPORTED: FixedError = (
+pub(super) const ANALYTICS_UNSUPPORTED_ERROR: FixedError = (
     "NotImplemented",
     501,
     "Bucket analytics, inventory, metrics and tiering configurations are not supported. Use the \

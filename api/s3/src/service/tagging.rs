@@ -84,12 +84,12 @@ impl Operations {
         tags: Vec<(String, String)>,
     ) -> S3Result<Option<String>> {
         let key = translate::parse_key(key).map_err(to_s3_error)?;
-        let raw_version_id = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
+        let version = translate::parse_version_id(raw_version_id).map_err(to_s3_error)?;
         let result = amend::change_attributes(
             &*self.backend,
             access_request,
             &key,
-            raw_version_id,
+            version,
             AttributeChange::Tags(tags),
         )
         .await;

@@ -1,6 +1,6 @@
 //! Conversions between the types of the s3s crate (the S3 protocol layer) and the gateway's types.
 
-use crate::body::expected::{parse, to_header_value};
+use crate::body::expected::{parse_base64_checksum, to_header_value};
 use crate::errors::{self, Rejection};
 use crate::response::headers::datetime_from_ms;
 use hyper::HeaderMap;
@@ -9,7 +9,7 @@ use s3s::S3ErrorCode;
 use s3s::dto::{self, ETagCondition, Range, Timestamp, TimestampFormat};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_ops::checksum;
-use tenfour_ops::conditions::{Conditions, ETagMatch, IfRange, parse_etag};
+use tenfour_ops::conditions::{ETagMatch, IfRange, ReadConditions, parse_etag};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_types::{Checksum, ChecksumKind, ETag, ObjectKey, UploadId, VersionRef};
 use time::OffsetDateTime;
@@ -79,14 +79,14 @@ pub fn timestamp_to_dto(unix_ms: u64) -> Timestamp {
 
 /// Converts the time in an `x-amz-if-match-*-time` condition to Unix seconds. A time before 1970
 /// becomes `u64::MAX`, which matches nothing.
-pub fn modified_time_condition(time: Timestamp) -> u64 {
+pub fn time_condition_to_seconds(time: Timestamp) -> u64 {
     u64::try_from(unix_seconds(time)).unwrap_or(u64::MAX)
 }
 
 /// Converts the size in an `x-amz-if-match-size` condition. A negative size becomes `u64::MAX`,
 /// which matches no object.
-pub fn size_condition(bytes: i64) -> u64 {
-    u64::try_from(bytes).unwrap_or(u64::MAX)
+pub fn size_condition_to_bytes(size: i64) -> u64 {
+    u64::try_from(size).unwrap_or(u64::MAX)
 }
 
 fn unix_seconds(time: Timestamp) -> i64 {
@@ -159,8 +159,8 @@ pub fn parse_read_conditions(
     if_none_match: Option<&ETagCondition>,
     modified_since: Option<Timestamp>,
     unmodified_since: Option<Timestamp>,
-) -> Conditions {
-    Conditions {
+) -> ReadConditions {
+    ReadConditions {
         if_match: if_match.map(parse_etag_condition),
         if_none_match: if_none_match.map(parse_etag_condition),
         modified_since_s: modified_since.map(unix_seconds),
@@ -180,8 +180,8 @@ pub fn parse_if_range(text: &str) -> IfRange {
         .strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
     {
-        Some(etag) => parse_etag(etag).map_or(IfRange::Never, IfRange::ETag),
-        None => parse_date().map_or(IfRange::Never, IfRange::Date),
+        Some(etag) => parse_etag(etag).map_or(IfRange::NeverMatches, IfRange::ETag),
+        None => parse_date().map_or(IfRange::NeverMatches, IfRange::Date),
     }
 }
 
@@ -280,8 +280,10 @@ impl ChecksumFields {
                     ),
                 )
             };
-            checksums
-                .push(parse(kind, base64_digest.as_bytes()).ok_or_else(invalid_checksum_error)?);
+            checksums.push(
+                parse_base64_checksum(kind, base64_digest.as_bytes())
+                    .ok_or_else(invalid_checksum_error)?,
+            );
         }
         Ok(checksums)
     }
@@ -439,8 +441,8 @@ mod tests {
         );
         assert_eq!(parse_read_range(None, Some(3)).unwrap(), ReadRange::Part(3));
         assert!(parse_read_range(parse_range("bytes=2-4"), Some(3)).is_err());
-        for invalid_number in [0, -1, 10_001] {
-            assert!(parse_read_range(None, Some(invalid_number)).is_err());
+        for invalid_part_number in [0, -1, 10_001] {
+            assert!(parse_read_range(None, Some(invalid_part_number)).is_err());
         }
     }
 

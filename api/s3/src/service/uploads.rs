@@ -26,7 +26,7 @@ use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::copy::{CopySourceSpec, CopyTarget};
 use tenfour_ops::encryption::request_headers::{
-    BUCKET_KEY_HEADER, COPY_SOURCE_KEY_HEADERS, KEY_ID_HEADER, SSE_METHOD_HEADER,
+    BUCKET_KEY_HEADER, KMS_KEY_ID_HEADER, SOURCE_SSE_C_HEADERS, SSE_METHOD_HEADER,
 };
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
@@ -124,8 +124,8 @@ impl Operations {
                 .map_err(to_s3_error)?;
         let destination = WriteDestination::Part {
             key,
-            upload: upload_id,
-            number: part_number,
+            upload_id,
+            part_number,
         };
         let (put_result, mut headers) = self
             .store_body(
@@ -186,7 +186,7 @@ impl Operations {
         let source_read_range = source_byte_range.map_or(ReadRange::All, |(start, end)| {
             ReadRange::From(start, Some(end))
         });
-        let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let source_customer_key = self.parse_customer_key(&request, SOURCE_SSE_C_HEADERS)?;
         let copy_source = CopySourceSpec {
             conditions: source_conditions,
             range: source_read_range,
@@ -210,13 +210,13 @@ impl Operations {
                     "Range specified is not valid for source object of size: {}",
                     source_manifest.size
                 );
-                return Err(OpError::Invalid(message));
+                return Err(OpError::InvalidRequest(message));
             }
             Ok(CopyTarget {
                 destination: WriteDestination::Part {
                     key,
-                    upload: upload_id,
-                    number: part_number,
+                    upload_id,
+                    part_number,
                 },
                 checksum_kinds: vec![checksum_kind],
             })
@@ -279,15 +279,15 @@ impl Operations {
                     .await;
             }
             let expiration_headers = operations.look_up_expiration_headers(&access, &key).await;
-            let expiration_headers = expiration_headers
+            let expiration_value = expiration_headers
                 .values()
                 .next()
                 .and_then(|value| value.to_str().ok())
                 .map(str::to_owned);
-            let output = completion_to_dto(input.bucket, &input.key, &completed_upload);
+            let output = completed_upload_to_dto(input.bucket, &input.key, &completed_upload);
             Ok(CompleteMultipartUploadOutput {
                 location: Some(object_url),
-                expiration: expiration_headers,
+                expiration: expiration_value,
                 ..output
             })
         });
@@ -320,7 +320,7 @@ impl Operations {
         completed_upload: &mut CompletedUpload,
     ) {
         let version = completed_upload.version_id.map(VersionRef::Id);
-        let object = self
+        let lookup_result = self
             .backend
             .get(
                 &LookupAuthorizer(access_request),
@@ -329,7 +329,7 @@ impl Operations {
                 ReadRange::Head,
             )
             .await;
-        if let Some(object) = object
+        if let Some(object) = lookup_result
             .ok()
             .filter(|object| object.manifest.etag == completed_upload.etag)
         {
@@ -355,7 +355,7 @@ impl Operations {
         if let Some(expected_initiated_s) = request
             .input
             .if_match_initiated_time
-            .map(translate::modified_time_condition)
+            .map(translate::time_condition_to_seconds)
             && self.find_upload(&access, &key, upload_id).await?.created_ms / 1000
                 != expected_initiated_s
         {
@@ -400,13 +400,13 @@ fn parse_completion_request(
             input.if_none_match.as_ref(),
         )
         .map_err(to_s3_error)?,
-        checksum: object_checksums
+        expected_checksum: object_checksums
             .parse()
             .map_err(to_s3_error)?
             .into_iter()
             .next(),
         is_full_object_checksum,
-        size: expected_size.map_err(|_| {
+        expected_size: expected_size.map_err(|_| {
             to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
                 "x-amz-mp-object-size must not be negative.",
@@ -437,7 +437,7 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
     })
 }
 
-fn completion_to_dto(
+fn completed_upload_to_dto(
     bucket: String,
     key: &str,
     completed_upload: &CompletedUpload,
@@ -464,7 +464,7 @@ fn completion_to_dto(
         version_id: completed_upload.version_id.map(|id| id.to_string()),
         server_side_encryption: encryption_header(SSE_METHOD_HEADER)
             .map(ServerSideEncryption::from),
-        ssekms_key_id: encryption_header(KEY_ID_HEADER),
+        ssekms_key_id: encryption_header(KMS_KEY_ID_HEADER),
         bucket_key_enabled: encryption_header(BUCKET_KEY_HEADER).map(|_| true),
         ..CompleteMultipartUploadOutput::default()
     }

@@ -153,7 +153,7 @@ impl Operations {
         let next_page_start = page
             .entries
             .last()
-            .filter(|_| page.is_truncated)
+            .filter(|_| page.has_more)
             .map(|last_entry| match last_entry {
                 VersionListEntry::Version(version) => (
                     &version.key,
@@ -168,7 +168,8 @@ impl Operations {
         };
         let version_order =
             VersionOrder(page.entries.iter().filter_map(delete_marker_flag).collect());
-        let (mut versions, mut delete_markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut versions, mut delete_markers, mut common_prefixes) =
+            (Vec::new(), Vec::new(), Vec::new());
         for entry in page.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {
@@ -178,7 +179,7 @@ impl Operations {
                     versions.push(version_to_dto(entry, key_encoding, &owner));
                 }
                 VersionListEntry::CommonPrefix(prefix) => {
-                    prefixes.push(CommonPrefix {
+                    common_prefixes.push(CommonPrefix {
                         prefix: Some(key_encoding.encode(&prefix)),
                     });
                 }
@@ -197,7 +198,7 @@ impl Operations {
             next_key_marker: next_page_start.map(|(key, _)| key),
             versions: none_if_empty(versions),
             delete_markers: none_if_empty(delete_markers),
-            common_prefixes: none_if_empty(prefixes),
+            common_prefixes: none_if_empty(common_prefixes),
             ..ListObjectVersionsOutput::default()
         });
         response.extensions.insert(version_order);
@@ -266,7 +267,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         size,
         etag: object_etag,
         modified_ms,
-        checksums,
+        checksums: checksum_kinds,
         attributes,
         ..
     } = entry;
@@ -281,8 +282,10 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         e_tag: Some(etag_to_dto(object_etag)),
         last_modified: Some(timestamp_to_dto(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(storage_class)),
-        checksum_type: translate::infer_checksum_type(object_etag, &checksums),
-        checksum_algorithm: none_if_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
+        checksum_type: translate::infer_checksum_type(object_etag, &checksum_kinds),
+        checksum_algorithm: none_if_empty(
+            checksum_kinds.into_iter().map(algorithm_to_dto).collect(),
+        ),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()
     }

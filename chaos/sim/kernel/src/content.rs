@@ -109,10 +109,10 @@ impl FileContent {
         if self.pages.len() <= page_index {
             self.pages.resize_with(page_index + 1, || None);
         }
-        if let Some(record) = self.undo_records.last_mut()
-            && !record.old_pages.contains_key(&page_index)
+        if let Some(undo_record) = self.undo_records.last_mut()
+            && !undo_record.old_pages.contains_key(&page_index)
         {
-            record
+            undo_record
                 .old_pages
                 .insert(page_index, self.pages[page_index].clone());
         }
@@ -133,19 +133,19 @@ impl FileContent {
     }
 
     /// Randomly keeps, reverts or tears each unflushed page.
-    pub fn simulate_power_cut(&mut self, random: &mut Random) {
-        for record in std::mem::take(&mut self.undo_records).into_iter().rev() {
+    pub fn simulate_power_cut(&mut self, rng: &mut Random) {
+        for undo_record in std::mem::take(&mut self.undo_records).into_iter().rev() {
             // If the file was extended, the new length may survive without the data, so the added
             // range may read as zeros. If the file was truncated, the old length is always
             // restored.
-            if self.len < record.old_len || random.once_in(2) {
-                self.len = record.old_len;
+            if self.len < undo_record.old_len || rng.once_in(2) {
+                self.len = undo_record.old_len;
             }
-            for (page_index, old_page) in record.old_pages {
-                match random.below(8) {
+            for (page_index, old_page) in undo_record.old_pages {
+                match rng.below(8) {
                     0..3 => {}
                     3..7 => self.pages[page_index] = old_page,
-                    _ => tear_page(&mut self.pages[page_index], &old_page, random),
+                    _ => tear_page(&mut self.pages[page_index], &old_page, rng),
                 }
             }
         }
@@ -161,10 +161,10 @@ impl FileContent {
 }
 
 /// Simulates a torn write by reverting a random subset of the page's sectors.
-fn tear_page(page: &mut SparsePage, old_page: &SparsePage, random: &mut Random) {
+fn tear_page(page: &mut SparsePage, old_page: &SparsePage, rng: &mut Random) {
     let new_page = page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]));
     for sector_offset in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {
-        if random.once_in(2) {
+        if rng.once_in(2) {
             let range = sector_offset..sector_offset + SECTOR_BYTES;
             match old_page {
                 Some(old_page) => new_page[range.clone()].copy_from_slice(&old_page[range]),

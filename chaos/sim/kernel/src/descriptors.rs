@@ -23,7 +23,7 @@ pub struct OpenFile {
     pub is_blocking: bool,
     /// The epoll sets that watch this file. Each entry holds the epoll set's file id, and the
     /// descriptor under which this file is registered in that set.
-    pub watchers: Vec<(usize, i32)>,
+    pub epoll_watchers: Vec<(usize, i32)>,
     pub kind: FileKind,
 }
 
@@ -51,7 +51,7 @@ pub enum FileKind {
 pub struct EpollSet {
     interests: BTreeMap<i32, EpollInterest>,
     ready_fds: VecDeque<i32>,
-    waiting_threads: Vec<usize>,
+    waiting_thread_ids: Vec<usize>,
 }
 
 struct EpollInterest {
@@ -76,7 +76,7 @@ impl DescriptorTable {
         let file = OpenFile {
             ref_count: 0,
             is_blocking: true,
-            watchers: Vec::new(),
+            epoll_watchers: Vec::new(),
             kind,
         };
         self.files.insert(self.last_file_id, file);
@@ -120,7 +120,7 @@ impl DescriptorTable {
     }
 
     /// Looks up an open file by its id (not by descriptor).
-    pub fn get(&mut self, file_id: usize) -> Option<&mut OpenFile> {
+    pub fn open_file_mut(&mut self, file_id: usize) -> Option<&mut OpenFile> {
         self.files.get_mut(&file_id)
     }
 
@@ -145,7 +145,7 @@ impl DescriptorTable {
     pub fn machine_fds(&self, machine: MachineId) -> Vec<i32> {
         let owned_fds = (FIRST_FD..)
             .zip(&self.file_and_owner_by_fd)
-            .filter(|(_, entry)| entry.is_some_and(|slot| slot.1 == machine));
+            .filter(|(_, entry)| entry.is_some_and(|file_and_owner| file_and_owner.1 == machine));
         owned_fds.map(|(fd, _)| fd).collect()
     }
 }
@@ -154,12 +154,12 @@ impl World {
     pub fn close(&mut self, fd: i32) -> Option<()> {
         let file_id = self.descriptors.file_id_of(fd)?;
         self.descriptors.file_and_owner_by_fd[(fd - FIRST_FD) as usize] = None;
-        self.release(file_id);
+        self.release_open_file(file_id);
         Some(())
     }
 
     /// Drops one reference to an open file, and closes the file if no reference remains.
-    pub fn release(&mut self, file_id: usize) {
+    pub fn release_open_file(&mut self, file_id: usize) {
         let Some(file) = self.descriptors.files.get_mut(&file_id) else {
             return;
         };
@@ -170,23 +170,20 @@ impl World {
         let Some(closed_file) = self.descriptors.files.remove(&file_id) else {
             return;
         };
-        for (epoll_file_id, fd) in closed_file.watchers {
-            if let Some(epoll) = self.epoll_set(epoll_file_id) {
+        for (epoll_file_id, fd) in closed_file.epoll_watchers {
+            if let Some(epoll) = self.epoll_set_mut(epoll_file_id) {
                 epoll.interests.remove(&fd);
             }
         }
         match closed_file.kind {
-            FileKind::File {
-                inode_number: inode,
-                ..
-            } => self.disks.on_close(inode, file_id),
+            FileKind::File { inode_number, .. } => self.disks.on_close(inode_number, file_id),
             FileKind::Stream(stream) => self.on_stream_closed(&stream),
             FileKind::Listener(listener) => self.on_listener_closed(&listener),
             FileKind::EventFd(_) | FileKind::Epoll(_) => {}
         }
     }
 
-    fn epoll_set(&mut self, file_id: usize) -> Option<&mut EpollSet> {
+    fn epoll_set_mut(&mut self, file_id: usize) -> Option<&mut EpollSet> {
         match &mut self.descriptors.files.get_mut(&file_id)?.kind {
             FileKind::Epoll(set) => Some(set),
             _ => None,
@@ -199,8 +196,8 @@ impl World {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return;
         };
-        for (epoll_file_id, fd) in file.watchers.clone() {
-            let Some(epoll) = self.epoll_set(epoll_file_id) else {
+        for (epoll_file_id, fd) in file.epoll_watchers.clone() {
+            let Some(epoll) = self.epoll_set_mut(epoll_file_id) else {
                 continue;
             };
             let Some(interest) = epoll.interests.get_mut(&fd) else {
@@ -210,8 +207,8 @@ impl World {
                 interest.is_in_ready_list = true;
                 epoll.ready_fds.push_back(fd);
             }
-            for waiter in std::mem::take(&mut epoll.waiting_threads) {
-                self.scheduler.wake(waiter);
+            for thread_id in std::mem::take(&mut epoll.waiting_thread_ids) {
+                self.scheduler.wake(thread_id);
             }
         }
     }
@@ -227,7 +224,7 @@ impl World {
         let Some(file_id) = self.descriptors.file_id_of(fd) else {
             return -libc::EBADF;
         };
-        let Some(epoll) = self.epoll_set(epoll_file_id) else {
+        let Some(epoll) = self.epoll_set_mut(epoll_file_id) else {
             return -libc::EINVAL;
         };
         let is_registered = epoll.interests.contains_key(&fd);
@@ -239,7 +236,7 @@ impl World {
             (libc::EPOLL_CTL_DEL, _) => {
                 epoll.interests.remove(&fd);
                 if let Some(file) = self.descriptors.files.get_mut(&file_id) {
-                    file.watchers
+                    file.epoll_watchers
                         .retain(|watcher| *watcher != (epoll_file_id, fd));
                 }
                 return 0;
@@ -256,9 +253,9 @@ impl World {
             _ => return -libc::EINVAL,
         }
         if let (libc::EPOLL_CTL_ADD, Some(file)) = (op, self.descriptors.files.get_mut(&file_id)) {
-            file.watchers.push((epoll_file_id, fd));
+            file.epoll_watchers.push((epoll_file_id, fd));
         }
-        if self.readiness(file_id) != 0 {
+        if self.ready_event_mask(file_id) != 0 {
             self.notify_watchers(file_id);
         }
         0
@@ -272,7 +269,7 @@ impl World {
     ) -> Option<Vec<libc::epoll_event>> {
         let (mut ready_events, mut fds_to_requeue) = (Vec::new(), Vec::new());
         while ready_events.len() < max_events {
-            let epoll = self.epoll_set(epoll_file_id)?;
+            let epoll = self.epoll_set_mut(epoll_file_id)?;
             let Some(fd) = epoll.ready_fds.pop_front() else {
                 break;
             };
@@ -283,7 +280,7 @@ impl World {
             let (file_id, event_mask, user_data) =
                 (interest.file_id, interest.event_mask, interest.user_data);
             let requested_events = event_mask | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
-            let active_events = self.readiness(file_id) & requested_events;
+            let active_events = self.ready_event_mask(file_id) & requested_events;
             if active_events != 0 {
                 ready_events.push(libc::epoll_event {
                     events: active_events,
@@ -294,7 +291,7 @@ impl World {
                 }
             }
         }
-        let epoll = self.epoll_set(epoll_file_id)?;
+        let epoll = self.epoll_set_mut(epoll_file_id)?;
         for fd in fds_to_requeue {
             if let Some(interest) = epoll.interests.get_mut(&fd) {
                 interest.is_in_ready_list = true;
@@ -306,25 +303,25 @@ impl World {
 
     /// Registers the current thread as waiting on an epoll set.
     pub fn add_epoll_waiter(&mut self, epoll_file_id: usize) {
-        let current_thread = self.scheduler.current_thread_id();
-        if let Some(epoll) = self.epoll_set(epoll_file_id)
-            && !epoll.waiting_threads.contains(&current_thread)
+        let current_thread_id = self.scheduler.current_thread_id();
+        if let Some(epoll) = self.epoll_set_mut(epoll_file_id)
+            && !epoll.waiting_thread_ids.contains(&current_thread_id)
         {
-            epoll.waiting_threads.push(current_thread);
+            epoll.waiting_thread_ids.push(current_thread_id);
         }
     }
 
     pub fn remove_epoll_waiter(&mut self, epoll_file_id: usize) {
-        let current_thread = self.scheduler.current_thread_id();
-        if let Some(epoll) = self.epoll_set(epoll_file_id) {
+        let current_thread_id = self.scheduler.current_thread_id();
+        if let Some(epoll) = self.epoll_set_mut(epoll_file_id) {
             epoll
-                .waiting_threads
-                .retain(|waiter| *waiter != current_thread);
+                .waiting_thread_ids
+                .retain(|thread_id| *thread_id != current_thread_id);
         }
     }
 
     /// Returns the file's current readiness as an `epoll` event mask.
-    pub fn readiness(&mut self, file_id: usize) -> u32 {
+    pub fn ready_event_mask(&mut self, file_id: usize) -> u32 {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return 0;
         };
@@ -340,14 +337,14 @@ impl World {
                 }
             }
             FileKind::Stream(stream) => {
-                let peer = stream
+                let peer_file = stream
                     .peer_id
-                    .and_then(|peer| self.descriptors.files.get(&peer));
-                let peer_unread_bytes = match peer.map(|peer| &peer.kind) {
-                    Some(FileKind::Stream(peer)) => peer.unread_bytes(),
+                    .and_then(|peer_id| self.descriptors.files.get(&peer_id));
+                let peer_unread_bytes = match peer_file.map(|peer_file| &peer_file.kind) {
+                    Some(FileKind::Stream(peer_stream)) => peer_stream.unread_bytes(),
                     _ => 0,
                 };
-                stream.readiness(peer_unread_bytes)
+                stream.ready_event_mask(peer_unread_bytes)
             }
         };
         events as u32

@@ -37,7 +37,7 @@ pub struct Inode {
     pub kind: InodeKind,
     pub link_count: u64,
     /// Simulated time of the last write, in nanoseconds.
-    pub modified_at: u64,
+    pub modified_at_ns: u64,
     parent_dir_inode: u64,
     open_count: usize,
     lock_holder_file_id: Option<usize>,
@@ -63,11 +63,11 @@ pub struct Disks {
 
 /// The result of path resolution: the parent directory and the last path component. That component
 /// need not exist.
-pub struct Entry<'a> {
+pub struct ResolvedPath<'a> {
     pub dir_inode: u64,
     pub name: &'a str,
     /// `None` if the name does not exist.
-    pub inode: Option<u64>,
+    pub inode_number: Option<u64>,
 }
 
 impl Default for Disks {
@@ -84,7 +84,7 @@ impl Default for Disks {
 
 impl Disks {
     /// Creates an inode without adding a directory entry for it.
-    pub fn create_inode(&mut self, kind: InodeKind, parent_inode: u64) -> u64 {
+    pub fn create_inode(&mut self, kind: InodeKind, parent_dir_inode: u64) -> u64 {
         let inode_number = self.next_inode_number;
         self.next_inode_number += 1;
         self.inodes.insert(
@@ -92,8 +92,8 @@ impl Disks {
             Inode {
                 kind,
                 link_count: 1,
-                modified_at: 0,
-                parent_dir_inode: parent_inode,
+                modified_at_ns: 0,
+                parent_dir_inode,
                 open_count: 0,
                 lock_holder_file_id: None,
             },
@@ -101,7 +101,7 @@ impl Disks {
         inode_number
     }
 
-    pub fn get(&mut self, inode_number: u64) -> Result<&mut Inode, i32> {
+    pub fn inode_mut(&mut self, inode_number: u64) -> Result<&mut Inode, i32> {
         self.inodes.get_mut(&inode_number).ok_or(libc::ENOENT)
     }
 
@@ -111,24 +111,24 @@ impl Disks {
         &self,
         machine: MachineId,
         needs_space: bool,
-        random: &mut Random,
+        rng: &mut Random,
     ) -> Result<(), i32> {
         match self.faults.get(&machine) {
             Some(DiskFault::Full) if needs_space => Err(libc::ENOSPC),
-            Some(DiskFault::Failing) if random.once_in(CALLS_PER_FAILURE) => Err(libc::EIO),
+            Some(DiskFault::Failing) if rng.once_in(CALLS_PER_FAILURE) => Err(libc::EIO),
             _ => Ok(()),
         }
     }
 
     pub fn file_content_mut(&mut self, inode_number: u64) -> Result<&mut FileContent, i32> {
-        match &mut self.get(inode_number)?.kind {
+        match &mut self.inode_mut(inode_number)?.kind {
             InodeKind::File(content) => Ok(content),
             InodeKind::Directory(_) => Err(libc::EISDIR),
         }
     }
 
     pub fn directory_mut(&mut self, inode_number: u64) -> Result<&mut Directory, i32> {
-        match &mut self.get(inode_number)?.kind {
+        match &mut self.inode_mut(inode_number)?.kind {
             InodeKind::Directory(dir) => Ok(dir),
             InodeKind::File(_) => Err(libc::ENOTDIR),
         }
@@ -139,7 +139,7 @@ impl Disks {
         &mut self,
         base_dir_inode: u64,
         path: &'a str,
-    ) -> Result<Entry<'a>, i32> {
+    ) -> Result<ResolvedPath<'a>, i32> {
         let mut dir_inode = if path.starts_with('/') {
             ROOT_INODE
         } else {
@@ -149,23 +149,23 @@ impl Disks {
             .split('/')
             .filter(|name| !name.is_empty() && *name != ".")
             .peekable();
-        let mut last_entry = Entry {
+        let mut last_entry = ResolvedPath {
             dir_inode,
             name: "",
-            inode: Some(dir_inode),
+            inode_number: Some(dir_inode),
         };
         while let Some(name) = components.next() {
-            let inode = match name {
-                ".." => Some(self.get(dir_inode)?.parent_dir_inode),
+            let inode_number = match name {
+                ".." => Some(self.inode_mut(dir_inode)?.parent_dir_inode),
                 name => self.directory_mut(dir_inode)?.entries.get(name).copied(),
             };
-            last_entry = Entry {
+            last_entry = ResolvedPath {
                 dir_inode,
                 name,
-                inode,
+                inode_number,
             };
-            match inode {
-                Some(inode) => dir_inode = inode,
+            match inode_number {
+                Some(inode_number) => dir_inode = inode_number,
                 None if components.peek().is_some() => return Err(libc::ENOENT),
                 None => {}
             }
@@ -181,18 +181,18 @@ impl Disks {
         changes: &[(&str, Option<u64>)],
     ) -> Result<(), i32> {
         let directory = self.directory_mut(dir_inode)?;
-        let mut previous_entries = Vec::new();
-        for (name, inode) in changes {
-            let old_inode = match inode {
-                Some(inode) => directory.entries.insert((*name).to_owned(), *inode),
+        let mut undo_record = Vec::new();
+        for (name, inode_number) in changes {
+            let old_inode = match inode_number {
+                Some(inode_number) => directory.entries.insert((*name).to_owned(), *inode_number),
                 None => directory.entries.remove(*name),
             };
-            previous_entries.push(((*name).to_owned(), old_inode));
+            undo_record.push(((*name).to_owned(), old_inode));
         }
-        directory.undo_records.push(previous_entries);
-        for (_, inode) in changes {
-            if let Some(inode) = inode {
-                self.get(*inode)?.parent_dir_inode = dir_inode;
+        directory.undo_records.push(undo_record);
+        for (_, inode_number) in changes {
+            if let Some(inode_number) = inode_number {
+                self.inode_mut(*inode_number)?.parent_dir_inode = dir_inode;
             }
         }
         Ok(())
@@ -202,20 +202,21 @@ impl Disks {
     /// those changes removed. This therefore also frees the unlinked inodes that are not open.
     pub fn flush_dir(&mut self, dir_inode: u64) -> Result<(), i32> {
         let undo_records = std::mem::take(&mut self.directory_mut(dir_inode)?.undo_records);
-        for inode in undo_records
+        for inode_number in undo_records
             .into_iter()
             .flatten()
-            .filter_map(|(_, inode)| inode)
+            .filter_map(|(_, inode_number)| inode_number)
         {
-            self.free_if_unused(inode);
+            self.free_if_unused(inode_number);
         }
         Ok(())
     }
 
     fn free_if_unused(&mut self, inode_number: u64) {
-        let is_unused = self.inodes.get(&inode_number).is_some_and(|inode_number| {
-            inode_number.link_count == 0 && inode_number.open_count == 0
-        });
+        let is_unused = self
+            .inodes
+            .get(&inode_number)
+            .is_some_and(|inode| inode.link_count == 0 && inode.open_count == 0);
         if is_unused {
             self.inodes.remove(&inode_number);
         }
@@ -223,42 +224,42 @@ impl Disks {
 
     /// Increments the inode's open count.
     pub fn on_open(&mut self, inode_number: u64) {
-        if let Some(inode_number) = self.inodes.get_mut(&inode_number) {
-            inode_number.open_count += 1;
+        if let Some(inode) = self.inodes.get_mut(&inode_number) {
+            inode.open_count += 1;
         }
     }
 
     /// Decrements the inode's open count, and releases the inode's `flock` if the closed file holds
     /// it.
     pub fn on_close(&mut self, inode_number: u64, file_id: usize) {
-        if let Some(inode_number) = self.inodes.get_mut(&inode_number) {
-            inode_number.open_count -= 1;
-            if inode_number.lock_holder_file_id == Some(file_id) {
-                inode_number.lock_holder_file_id = None;
+        if let Some(inode) = self.inodes.get_mut(&inode_number) {
+            inode.open_count -= 1;
+            if inode.lock_holder_file_id == Some(file_id) {
+                inode.lock_holder_file_id = None;
             }
         }
     }
 
     /// Implements `flock`, without ever blocking. Returns 0 or `-errno`.
     pub fn flock(&mut self, inode_number: u64, file_id: usize, is_acquiring: bool) -> i32 {
-        let Ok(inode_number) = self.get(inode_number) else {
+        let Ok(inode) = self.inode_mut(inode_number) else {
             return -libc::EBADF;
         };
-        match inode_number.lock_holder_file_id {
+        match inode.lock_holder_file_id {
             Some(holder_file_id) if holder_file_id != file_id => -libc::EWOULDBLOCK,
             _ => {
-                inode_number.lock_holder_file_id = is_acquiring.then_some(file_id);
+                inode.lock_holder_file_id = is_acquiring.then_some(file_id);
                 0
             }
         }
     }
 
     /// Simulates a power cut on the tree under `dir_inode`, which may lose any unflushed change.
-    pub fn simulate_power_cut(&mut self, dir_inode: u64, random: &mut Random) {
+    pub fn simulate_power_cut(&mut self, dir_inode: u64, rng: &mut Random) {
         let Ok(directory) = self.directory_mut(dir_inode) else {
             return;
         };
-        let surviving_change_count = random.below(directory.undo_records.len() as u64 + 1) as usize;
+        let surviving_change_count = rng.below(directory.undo_records.len() as u64 + 1) as usize;
         let mut affected_inodes = Vec::new();
         for undo_record in directory
             .undo_records
@@ -280,18 +281,18 @@ impl Disks {
                 .iter()
                 .filter(|child| **child == inode_number)
                 .count() as u64;
-            if let Some(inode_number) = self.inodes.get_mut(&inode_number) {
-                inode_number.link_count = link_count;
+            if let Some(inode) = self.inodes.get_mut(&inode_number) {
+                inode.link_count = link_count;
             }
         }
         for inode_number in child_inodes {
             match self
                 .inodes
                 .get_mut(&inode_number)
-                .map(|inode_number| &mut inode_number.kind)
+                .map(|inode| &mut inode.kind)
             {
-                Some(InodeKind::File(content)) => content.simulate_power_cut(random),
-                Some(InodeKind::Directory(_)) => self.simulate_power_cut(inode_number, random),
+                Some(InodeKind::File(content)) => content.simulate_power_cut(rng),
+                Some(InodeKind::Directory(_)) => self.simulate_power_cut(inode_number, rng),
                 None => {}
             }
         }

@@ -123,9 +123,9 @@ pub fn handle_file_syscall(
         libc::SYS_getdents64 => getdents(fd, arg1, arg2),
         libc::SYS_mkdir => mkdir(cwd_fd, arg0),
         libc::SYS_mkdirat => mkdir(fd, arg1),
-        libc::SYS_unlink => remove(cwd_fd, arg0, false),
-        libc::SYS_rmdir => remove(cwd_fd, arg0, true),
-        libc::SYS_unlinkat => remove(fd, arg1, arg2 as i32 & libc::AT_REMOVEDIR != 0),
+        libc::SYS_unlink => unlink_or_rmdir(cwd_fd, arg0, false),
+        libc::SYS_rmdir => unlink_or_rmdir(cwd_fd, arg0, true),
+        libc::SYS_unlinkat => unlink_or_rmdir(fd, arg1, arg2 as i32 & libc::AT_REMOVEDIR != 0),
         libc::SYS_rename => rename((cwd_fd, arg0), (cwd_fd, arg1), 0),
         libc::SYS_renameat => rename((fd, arg1), (arg2 as i32, arg3), 0),
         libc::SYS_renameat2 => rename((fd, arg1), (arg2 as i32, arg3), arg4 as u32),
@@ -144,7 +144,7 @@ fn check_disk_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
     let machine = world.current_machine();
     world
         .disks
-        .check_disk_fault(machine, needs_space, &mut world.random)
+        .check_disk_fault(machine, needs_space, &mut world.rng)
 }
 
 /// Returns the number of the inode that `fd` refers to. The working directory (`AT_FDCWD`) is
@@ -154,7 +154,11 @@ fn inode_of_fd(world: &mut World, fd: i32) -> Result<u64, i32> {
         return Ok(ROOT_INODE);
     }
     let file_id = world.descriptors.file_id_of(fd).ok_or(libc::EBADF)?;
-    match world.descriptors.get(file_id).map(|file| &file.kind) {
+    match world
+        .descriptors
+        .open_file_mut(file_id)
+        .map(|file| &file.kind)
+    {
         Some(FileKind::File { inode_number, .. }) => Ok(*inode_number),
         _ => Err(libc::EINVAL),
     }
@@ -180,7 +184,7 @@ fn with_inode_at_path(
         let inode_number = world
             .disks
             .resolve_path(base_dir_inode, user::c_str(path_address))?
-            .inode
+            .inode_number
             .ok_or(libc::ENOENT)?;
         operation(world, inode_number)
     }))
@@ -192,22 +196,31 @@ fn transfer_at_file_position(
 ) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let file_id = world.descriptors.file_id_of(fd).ok_or(libc::EBADF)?;
-        let (inode_number, offset) = match world.descriptors.get(file_id).map(|file| &file.kind) {
+        let (inode_number, offset) = match world
+            .descriptors
+            .open_file_mut(file_id)
+            .map(|file| &file.kind)
+        {
             Some(FileKind::File {
-                inode_number: inode,
+                inode_number,
                 is_appending: true,
                 ..
-            }) => (*inode, world.disks.file_content_mut(*inode)?.len),
+            }) => (
+                *inode_number,
+                world.disks.file_content_mut(*inode_number)?.len,
+            ),
             Some(FileKind::File {
-                inode_number: inode,
+                inode_number,
                 position,
                 ..
-            }) => (*inode, *position),
+            }) => (*inode_number, *position),
             _ => return Err(libc::EINVAL),
         };
         let transferred_bytes = operation(world, inode_number, offset)?;
-        if let Some(FileKind::File { position, .. }) =
-            world.descriptors.get(file_id).map(|file| &mut file.kind)
+        if let Some(FileKind::File { position, .. }) = world
+            .descriptors
+            .open_file_mut(file_id)
+            .map(|file| &mut file.kind)
         {
             *position = offset + transferred_bytes as u64;
         }
@@ -225,24 +238,24 @@ fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
         if has_flag(libc::O_TMPFILE) {
             return Err(libc::EOPNOTSUPP);
         }
-        let inode_number = match entry.inode {
+        let inode_number = match entry.inode_number {
             Some(_) if has_flag(libc::O_CREAT | libc::O_EXCL) => return Err(libc::EEXIST),
-            Some(inode) => {
+            Some(inode_number) => {
                 if has_flag(libc::O_DIRECTORY) {
-                    world.disks.directory_mut(inode)?;
+                    world.disks.directory_mut(inode_number)?;
                 }
-                inode
+                inode_number
             }
             None if has_flag(libc::O_CREAT) => {
                 check_disk_fault(world, true)?;
-                let inode = world.disks.create_inode(
+                let inode_number = world.disks.create_inode(
                     disk::InodeKind::File(FileContent::default()),
                     entry.dir_inode,
                 );
                 world
                     .disks
-                    .update_entries(entry.dir_inode, &[(entry.name, Some(inode))])?;
-                inode
+                    .update_entries(entry.dir_inode, &[(entry.name, Some(inode_number))])?;
+                inode_number
             }
             None => return Err(libc::ENOENT),
         };
@@ -289,11 +302,11 @@ fn write(
     offset: u64,
     iovecs: &[(usize, usize)],
 ) -> Result<usize, i32> {
-    let now = world.now_ns;
+    let now_ns = world.now_ns;
     let total_len: usize = iovecs.iter().map(|iovec| iovec.1).sum();
     let needs_space = world.disks.file_content_mut(inode_number)?.len < offset + total_len as u64;
     check_disk_fault(world, needs_space)?;
-    world.disks.get(inode_number)?.modified_at = now;
+    world.disks.inode_mut(inode_number)?.modified_at_ns = now_ns;
     let content = world.disks.file_content_mut(inode_number)?;
     let mut transferred_bytes = 0;
     for (address, length) in iovecs {
@@ -314,7 +327,11 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
             .file_content_mut(inode_number)
             .map_or(0, |content| content.len);
         let file_id = world.descriptors.file_id_of(fd).ok_or(libc::EBADF)?;
-        match world.descriptors.get(file_id).map(|file| &mut file.kind) {
+        match world
+            .descriptors
+            .open_file_mut(file_id)
+            .map(|file| &mut file.kind)
+        {
             Some(FileKind::File { position, .. }) => {
                 let base_offset = match whence {
                     libc::SEEK_SET => 0,
@@ -342,7 +359,7 @@ fn flush(fd: i32) -> SyscallResult {
             .map_or(true, FileContent::start_flush);
         Ok((
             inode_number,
-            world.random.between(
+            world.rng.between(
                 FLUSH_LATENCY_RANGE_NS.0,
                 if is_dirty {
                     FLUSH_LATENCY_RANGE_NS.1
@@ -380,35 +397,35 @@ fn flock(fd: i32, operation: i32) -> SyscallResult {
 
 /// Returns the inode's mode, size in bytes, link count, and modification time in nanoseconds.
 fn inode_attributes(world: &mut World, inode_number: u64) -> Result<(u32, u64, u64, u64), i32> {
-    let inode_info = world.disks.get(inode_number)?;
-    Ok(match &inode_info.kind {
+    let inode = world.disks.inode_mut(inode_number)?;
+    Ok(match &inode.kind {
         disk::InodeKind::File(content) => (
             libc::S_IFREG | 0o600,
             content.len,
-            inode_info.link_count,
-            inode_info.modified_at,
+            inode.link_count,
+            inode.modified_at_ns,
         ),
-        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, inode_info.modified_at),
+        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, inode.modified_at_ns),
     })
 }
 
 fn stat(world: &mut World, inode_number: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, size, link_count, modified_at) = inode_attributes(world, inode_number)?;
+    let (mode, size, link_count, modified_at_ns) = inode_attributes(world, inode_number)?;
     let mut buf: libc::stat = user::zeroed();
     (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode_number, mode, link_count);
     (buf.st_size, buf.st_blksize, buf.st_blocks) = (size as i64, 4096, size.div_ceil(512) as i64);
-    buf.st_mtime = (modified_at / 1_000_000_000) as i64;
+    buf.st_mtime = (modified_at_ns / 1_000_000_000) as i64;
     user::write_value(out_address, buf);
     Ok(0)
 }
 
 fn statx(world: &mut World, inode_number: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, size, link_count, modified_at) = inode_attributes(world, inode_number)?;
+    let (mode, size, link_count, modified_at_ns) = inode_attributes(world, inode_number)?;
     let mut buf: libc::statx = user::zeroed();
     (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode_number);
     (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, link_count as u32, size);
     (buf.stx_blksize, buf.stx_blocks) = (4096, size.div_ceil(512));
-    buf.stx_mtime.tv_sec = (modified_at / 1_000_000_000) as i64;
+    buf.stx_mtime.tv_sec = (modified_at_ns / 1_000_000_000) as i64;
     user::write_value(out_address, buf);
     Ok(0)
 }
@@ -439,8 +456,10 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
             .map(|(name, inode_number)| (name.clone(), *inode_number))
             .collect();
         let file_id = world.descriptors.file_id_of(fd).ok_or(libc::EBADF)?;
-        let Some(FileKind::File { position, .. }) =
-            world.descriptors.get(file_id).map(|file| &mut file.kind)
+        let Some(FileKind::File { position, .. }) = world
+            .descriptors
+            .open_file_mut(file_id)
+            .map(|file| &mut file.kind)
         else {
             return Err(libc::ENOTDIR);
         };
@@ -477,7 +496,7 @@ fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
         let entry = world
             .disks
             .resolve_path(base_dir_inode, user::c_str(path_address))?;
-        if entry.inode.is_some() {
+        if entry.inode_number.is_some() {
             return Err(libc::EEXIST);
         }
         let inode_number = world.disks.create_inode(
@@ -491,20 +510,20 @@ fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
     }))
 }
 
-fn remove(dirfd: i32, path_address: usize, is_rmdir: bool) -> SyscallResult {
+fn unlink_or_rmdir(dirfd: i32, path_address: usize, is_rmdir: bool) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir_inode = inode_of_fd(world, dirfd)?;
         let entry = world
             .disks
             .resolve_path(base_dir_inode, user::c_str(path_address))?;
-        let inode_number = entry.inode.ok_or(libc::ENOENT)?;
+        let inode_number = entry.inode_number.ok_or(libc::ENOENT)?;
         match (world.disks.directory_mut(inode_number), is_rmdir) {
             (Ok(dir), true) if !dir.entries.is_empty() => return Err(libc::ENOTEMPTY),
             (Ok(_), false) => return Err(libc::EISDIR),
             (Err(_), true) => return Err(libc::ENOTDIR),
             _ => {}
         }
-        world.disks.get(inode_number)?.link_count -= 1;
+        world.disks.inode_mut(inode_number)?.link_count -= 1;
         world
             .disks
             .update_entries(entry.dir_inode, &[(entry.name, None)])?;
@@ -528,15 +547,15 @@ fn rename(
         let new_entry = world
             .disks
             .resolve_path(new_base_dir_inode, user::c_str(new_dirfd_and_path.1))?;
-        let inode_number = old_entry.inode.ok_or(libc::ENOENT)?;
+        let inode_number = old_entry.inode_number.ok_or(libc::ENOENT)?;
         if let Some(replaced_inode) = new_entry
-            .inode
+            .inode_number
             .filter(|existing_inode| *existing_inode != inode_number)
         {
             if flags & libc::RENAME_NOREPLACE != 0 {
                 return Err(libc::EEXIST);
             }
-            world.disks.get(replaced_inode)?.link_count -= 1;
+            world.disks.inode_mut(replaced_inode)?.link_count -= 1;
         }
         if old_entry.dir_inode == new_entry.dir_inode {
             world.disks.update_entries(

@@ -21,9 +21,9 @@ pub fn cut_power(machine: MachineId, dir: &str) {
             .disks
             .resolve_path(super::disk::ROOT_INODE, dir)
             .ok()
-            .and_then(|entry| entry.inode);
+            .and_then(|entry| entry.inode_number);
         if let Some(dir_inode) = inode_number {
-            world.disks.simulate_power_cut(dir_inode, &mut world.random);
+            world.disks.simulate_power_cut(dir_inode, &mut world.rng);
         }
     });
 }
@@ -65,7 +65,7 @@ pub fn reset_connections(machine: MachineId) {
             let is_connected_to_other_machine =
                 stream.machine == machine && stream.peer_machine != machine;
             if let Some(peer_id) = stream.peer_id.filter(|_| is_connected_to_other_machine)
-                && world.random.once_in(2)
+                && world.rng.once_in(2)
             {
                 world.reset_connection(stream_id, peer_id);
             }
@@ -82,17 +82,17 @@ pub fn set_disk_fault(machine: MachineId, fault: Option<DiskFault>) {
 }
 
 /// Suspends all threads of a machine, as SIGSTOP does, or resumes them.
-pub fn freeze(machine: MachineId, is_frozen: bool) {
-    with_world(|world| world.scheduler.freeze(machine, is_frozen));
+pub fn set_frozen(machine: MachineId, is_frozen: bool) {
+    with_world(|world| world.scheduler.set_frozen(machine, is_frozen));
 }
 
 /// Sets the skew of a machine's wall clock, and the speed of both its wall and monotonic clocks. A
 /// speed of 1024 is normal: the clocks then advance as fast as the simulation's global time.
 pub fn set_clock(machine: MachineId, wall_offset_ns: i64, speed_per_1024: u64) {
     with_world(|world| {
-        let now = world.now_ns;
+        let now_ns = world.now_ns;
         let clock = world.clocks.entry(machine).or_default();
-        clock.last_speed_change = (now, clock.reading_at(now));
+        clock.last_speed_change = (now_ns, clock.reading_at(now_ns));
         (clock.wall_offset_ns, clock.speed_per_1024) = (wall_offset_ns, speed_per_1024);
     });
 }

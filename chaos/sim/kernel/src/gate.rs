@@ -42,7 +42,7 @@ unsafe extern "C" {
     fn tenfour_sim_gate_end();
     fn tenfour_sim_gate_return();
     fn tenfour_sim_gate_call(
-        number: usize,
+        syscall_number: usize,
         a: usize,
         b: usize,
         c: usize,

@@ -15,29 +15,29 @@ const SILENT_PEER_TIMEOUT_NS: u64 = 10_000_000_000;
 impl World {
     /// Starts probing the stream's silent peer, unless probing is already under way.
     pub(super) fn start_probing(&mut self, stream_id: usize) {
-        let now = self.now_ns;
+        let now_ns = self.now_ns;
         if let Some(stream) = self.descriptors.stream_mut(stream_id)
-            && stream.silent_since.is_none()
+            && stream.silent_since_ns.is_none()
         {
-            stream.silent_since = Some(now);
-            self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream_id });
+            stream.silent_since_ns = Some(now_ns);
+            self.schedule(now_ns + PROBE_INTERVAL_NS, Event::Probe { stream_id });
         }
     }
 
-    pub(super) fn probe(&mut self, stream_id: usize) {
-        let now = self.now_ns;
+    pub(super) fn probe_silent_peer(&mut self, stream_id: usize) {
+        let now_ns = self.now_ns;
         let Some(stream) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
-        let (Some(silent_since), Some(peer_id)) = (stream.silent_since, stream.peer_id) else {
+        let (Some(silent_since), Some(peer_id)) = (stream.silent_since_ns, stream.peer_id) else {
             return;
         };
         let (local_machine, peer_machine) = (stream.machine, stream.peer_machine);
         if self.network.is_cut(local_machine, peer_machine)
             || self.network.is_cut(peer_machine, local_machine)
         {
-            if now - silent_since < SILENT_PEER_TIMEOUT_NS {
-                self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream_id });
+            if now_ns - silent_since < SILENT_PEER_TIMEOUT_NS {
+                self.schedule(now_ns + PROBE_INTERVAL_NS, Event::Probe { stream_id });
             } else {
                 self.fail_stream(stream_id, libc::ETIMEDOUT);
             }
@@ -48,7 +48,7 @@ impl World {
         if self.descriptors.stream_mut(peer_id).is_none() {
             self.fail_stream(stream_id, libc::ECONNRESET);
         } else if let Some(stream) = self.descriptors.stream_mut(stream_id) {
-            stream.silent_since = None;
+            stream.silent_since_ns = None;
         }
     }
 
@@ -75,7 +75,7 @@ impl World {
                 || self
                     .descriptors
                     .stream_mut(peer_id)
-                    .is_some_and(|peer_id| peer_id.incoming_bytes > 0);
+                    .is_some_and(|peer_stream| peer_stream.incoming_bytes > 0);
             if should_probe {
                 self.start_probing(stream_id);
             }
@@ -84,7 +84,7 @@ impl World {
 
     pub(super) fn fail_stream(&mut self, stream_id: usize, errno: i32) {
         if let Some(stream) = self.descriptors.stream_mut(stream_id) {
-            stream.error = Some(errno);
+            stream.pending_errno = Some(errno);
             stream.is_broken = true;
             stream.is_connecting = false;
             self.notify_watchers(stream_id);

@@ -54,7 +54,7 @@ static EXITED_PROCESSES: std::sync::Mutex<Vec<(MachineId, i32)>> =
 pub fn init(seed: u64) -> Result<(), &'static str> {
     world::init(World {
         now_ns: 0,
-        random: Random::new(seed),
+        rng: Random::new(seed),
         scheduler: threads::Scheduler::new(),
         events: BTreeMap::new(),
         last_event_sequence: 0,
@@ -89,7 +89,7 @@ fn with_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
 
 /// Starts a process on a machine.
 pub fn start_process(machine: MachineId, process_main: impl FnOnce() -> i32 + Send + 'static) {
-    with_world(|world| world.scheduler.move_current_to(machine));
+    with_world(|world| world.scheduler.move_current_thread_to(machine));
     let thread_main = move || {
         let exit_status =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(process_main)).unwrap_or(101);
@@ -99,7 +99,7 @@ pub fn start_process(machine: MachineId, process_main: impl FnOnce() -> i32 + Se
     let spawn_result = std::thread::Builder::new()
         .name(format!("machine-{machine}"))
         .spawn(thread_main);
-    with_world(|world| world.scheduler.move_current_to(0));
+    with_world(|world| world.scheduler.move_current_thread_to(0));
     drop(spawn_result);
 }
 
@@ -140,8 +140,8 @@ pub fn finish() -> (Duration, u64, u64) {
     threads::deactivate();
     borrow_world(|world| {
         world.trace.flush();
-        let (step_count, digest) = world.trace.step_count_and_digest();
-        (Duration::from_nanos(world.now_ns), step_count, digest)
+        let (syscall_count, digest) = world.trace.syscall_count_and_digest();
+        (Duration::from_nanos(world.now_ns), syscall_count, digest)
     })
 }
 
@@ -156,7 +156,7 @@ pub fn trace_message(text: &str) {
 
 /// Prints `reason` and exits the real process with status 3. Used for operations that the
 /// simulation does not support.
-fn abort(reason: &str) -> ! {
+fn abort_simulation(reason: &str) -> ! {
     gate::stop_intercepting();
     let text = format!("tenfour-sim: {reason}\n");
     real_syscall(

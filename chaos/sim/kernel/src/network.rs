@@ -23,7 +23,7 @@ const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 #[derive(Default)]
 pub struct Network {
     /// File id of the listening socket at each address.
-    pub listeners: BTreeMap<SocketAddress, usize>,
+    pub listener_ids_by_address: BTreeMap<SocketAddress, usize>,
     /// Cut links, as (sender, receiver).
     cut_links: BTreeSet<(MachineId, MachineId)>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
@@ -49,17 +49,17 @@ impl Network {
     /// Picks a random latency for one segment, in nanoseconds.
     pub fn sample_latency_ns(
         &self,
-        random: &mut Random,
+        rng: &mut Random,
         (sender, receiver): (MachineId, MachineId),
     ) -> u64 {
         if sender == receiver {
-            return random.between(LOCAL_LATENCY_RANGE_NS.0, LOCAL_LATENCY_RANGE_NS.1);
+            return rng.between(LOCAL_LATENCY_RANGE_NS.0, LOCAL_LATENCY_RANGE_NS.1);
         }
         if (self.machines_with_long_delays.contains(&sender)
             || self.machines_with_long_delays.contains(&receiver))
-            && random.once_in(SEGMENTS_PER_LONG_DELAY)
+            && rng.once_in(SEGMENTS_PER_LONG_DELAY)
         {
-            return random.between(LONG_DELAY_RANGE_NS.0, LONG_DELAY_RANGE_NS.1);
+            return rng.between(LONG_DELAY_RANGE_NS.0, LONG_DELAY_RANGE_NS.1);
         }
         let extra_latency_ns = self
             .extra_latency_ns
@@ -67,12 +67,12 @@ impl Network {
             .max(self.extra_latency_ns.get(&receiver))
             .copied()
             .unwrap_or(0);
-        let (min_ns, max_ns) = if random.once_in(SEGMENTS_PER_LATENCY_SPIKE) {
+        let (min_ns, max_ns) = if rng.once_in(SEGMENTS_PER_LATENCY_SPIKE) {
             LATENCY_SPIKE_RANGE_NS
         } else {
             REMOTE_LATENCY_RANGE_NS
         };
-        extra_latency_ns + random.between(min_ns, max_ns)
+        extra_latency_ns + rng.between(min_ns, max_ns)
     }
 
     /// Reserves time for a segment on a bandwidth-limited link. Returns the segment's queueing and
@@ -92,10 +92,10 @@ impl Network {
         else {
             return 0;
         };
-        let busy_until = self.busy_until_ns.entry((sender, receiver)).or_default();
-        *busy_until =
-            now_ns.max(*busy_until) + segment_bytes as u64 * 1_000_000_000 / bytes_per_second;
-        *busy_until - now_ns
+        let busy_until_ns = self.busy_until_ns.entry((sender, receiver)).or_default();
+        *busy_until_ns =
+            now_ns.max(*busy_until_ns) + segment_bytes as u64 * 1_000_000_000 / bytes_per_second;
+        *busy_until_ns - now_ns
     }
 
     /// Limits a machine's links to `bytes_per_second`; 0 removes the limit.

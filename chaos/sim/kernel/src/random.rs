@@ -7,9 +7,9 @@ pub struct Random(u64);
 
 impl Random {
     pub fn new(seed: u64) -> Self {
-        let mut random = Self(seed ^ 0x7465_6e66_6f75_7221);
-        random.next_u64();
-        random
+        let mut rng = Self(seed ^ 0x7465_6e66_6f75_7221);
+        rng.next_u64();
+        rng
     }
 
     pub fn next_u64(&mut self) -> u64 {
@@ -50,12 +50,12 @@ mod tests {
     #[test]
     fn sequence_is_determined_by_seed() {
         let first_two_values = |seed| {
-            let mut random = Random::new(seed);
-            [random.next_u64(), random.next_u64()]
+            let mut rng = Random::new(seed);
+            [rng.next_u64(), rng.next_u64()]
         };
         assert_eq!(first_two_values(1), first_two_values(1));
         assert_ne!(first_two_values(1), first_two_values(2));
-        let mut random = Random::new(3);
-        assert!((0..1000).all(|_| (5..9).contains(&random.between(5, 9))));
+        let mut rng = Random::new(3);
+        assert!((0..1000).all(|_| (5..9).contains(&rng.between(5, 9))));
     }
 }

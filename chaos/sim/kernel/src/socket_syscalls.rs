@@ -6,7 +6,7 @@
 
 use super::descriptors::FileKind;
 use super::sockets::{SocketAddress, Stream};
-use super::syscalls::{SyscallResult, errno_result, install_descriptor, retry_blocking};
+use super::syscalls::{SyscallResult, create_file_and_fd, errno_result, retry_if_blocking};
 use super::user;
 use super::world::{World, borrow_world};
 
@@ -23,7 +23,7 @@ pub fn handle_socket_syscall(
                 return Some(errno_result(libc::EAFNOSUPPORT));
             }
             let stream = Stream::new(borrow_world(|world| world.current_machine()));
-            install_descriptor(
+            create_file_and_fd(
                 FileKind::Stream(stream),
                 arg1 as i32 & libc::SOCK_NONBLOCK == 0,
             )
@@ -31,9 +31,9 @@ pub fn handle_socket_syscall(
         libc::SYS_socketpair => {
             let is_blocking = arg1 as i32 & libc::SOCK_NONBLOCK == 0;
             let fds = borrow_world(|world| {
-                let (machine, (first_id, second_id)) =
+                let (machine, (first_file_id, second_file_id)) =
                     (world.current_machine(), world.socket_pair());
-                [first_id, second_id]
+                [first_file_id, second_file_id]
                     .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
             user::write_value(arg3, fds);
@@ -97,7 +97,7 @@ fn is_file_or_directory(fd: i32) -> bool {
     borrow_world(|world| {
         let file_id = world.descriptors.file_id_of(fd);
         let kind = file_id
-            .and_then(|file_id| world.descriptors.get(file_id))
+            .and_then(|file_id| world.descriptors.open_file_mut(file_id))
             .map(|file| &file.kind);
         matches!(kind, Some(FileKind::File { .. }))
     })
@@ -131,12 +131,14 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
     }
     let is_peek = flags & libc::MSG_PEEK != 0;
     if is_peek && iovecs.len() > 1 {
-        super::abort("MSG_PEEK into several buffers is not simulated");
+        super::abort_simulation("MSG_PEEK into several buffers is not simulated");
     }
-    retry_blocking(fd, || {
+    retry_if_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
-            if let Some(FileKind::EventFd(counter)) =
-                world.descriptors.get(file_id).map(|file| &mut file.kind)
+            if let Some(FileKind::EventFd(counter)) = world
+                .descriptors
+                .open_file_mut(file_id)
+                .map(|file| &mut file.kind)
             {
                 let Some((address, _)) = iovecs.first() else {
                     return errno_result(libc::EINVAL);
@@ -171,10 +173,12 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     if (1..=2).contains(&fd) {
         return append_output_to_trace(iovecs);
     }
-    retry_blocking(fd, || {
+    retry_if_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
-            if let Some(FileKind::EventFd(counter)) =
-                world.descriptors.get(file_id).map(|file| &mut file.kind)
+            if let Some(FileKind::EventFd(counter)) = world
+                .descriptors
+                .open_file_mut(file_id)
+                .map(|file| &mut file.kind)
             {
                 *counter += iovecs
                     .first()
@@ -196,13 +200,13 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
 /// Adds a simulated process's stdout or stderr output to the trace, which is the simulation's log.
 fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     borrow_world(|world| {
-        let (now, machine) = (world.now_ns, world.current_machine());
+        let (now_ns, machine) = (world.now_ns, world.current_machine());
         for (address, length) in iovecs {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
             for line in text.lines() {
                 world
                     .trace
-                    .log_line(now, "output", format_args!("machine {machine}: {line}"));
+                    .log_line(now_ns, "output", format_args!("machine {machine}: {line}"));
             }
         }
     });
@@ -210,7 +214,7 @@ fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
 }
 
 fn accept(fd: i32, sockaddr_out_ptr: usize, length_out_ptr: usize, flags: i32) -> SyscallResult {
-    retry_blocking(fd, || {
+    retry_if_blocking(fd, || {
         with_open_file(fd, |world, listener_id| {
             let file_id = match world.accept(listener_id) {
                 Ok(file_id) => file_id,
@@ -223,7 +227,7 @@ fn accept(fd: i32, sockaddr_out_ptr: usize, length_out_ptr: usize, flags: i32) -
                     .descriptors
                     .assign_fd(file_id, machine, flags & libc::SOCK_NONBLOCK == 0);
             // Drop the reference that the listener's backlog held.
-            world.release(file_id);
+            world.release_open_file(file_id);
             fd as SyscallResult
         })
     })
@@ -246,7 +250,11 @@ fn write_socket_address(
     sockaddr_out_ptr: usize,
     length_out_ptr: usize,
 ) -> SyscallResult {
-    let (ip, port) = match world.descriptors.get(file_id).map(|file| &file.kind) {
+    let (ip, port) = match world
+        .descriptors
+        .open_file_mut(file_id)
+        .map(|file| &file.kind)
+    {
         Some(FileKind::Listener(listener)) => listener.address,
         Some(FileKind::Stream(stream)) if wants_peer_address && stream.peer_id.is_none() => {
             return errno_result(libc::ENOTCONN);
@@ -278,7 +286,7 @@ fn getsockopt(
         (libc::SOL_SOCKET, libc::SO_ERROR) => world
             .descriptors
             .stream_mut(file_id)
-            .and_then(|stream| stream.error.take())
+            .and_then(|stream| stream.pending_errno.take())
             .unwrap_or(0),
         (libc::SOL_SOCKET, libc::SO_TYPE) => libc::SOCK_STREAM,
         (libc::SOL_SOCKET, libc::SO_DOMAIN) => libc::AF_INET,

@@ -47,7 +47,7 @@ pub struct Stream {
     /// Id of the peer's stream, once connected.
     pub peer_id: Option<usize>,
     /// Pending errno, which the next call on this socket returns.
-    pub error: Option<i32>,
+    pub pending_errno: Option<i32>,
     /// Whether `SO_KEEPALIVE` is set, so that even an idle connection detects a vanished peer.
     pub keepalive_enabled: bool,
     pub(super) peer_machine: MachineId,
@@ -65,7 +65,7 @@ pub struct Stream {
     is_write_shutdown: bool,
     is_waiting_for_send_window: bool,
     /// Simulated time at which the peer was first found to be silent.
-    pub(super) silent_since: Option<u64>,
+    pub(super) silent_since_ns: Option<u64>,
 }
 
 impl Stream {
@@ -76,7 +76,7 @@ impl Stream {
             local_address: (0, 0),
             remote_address: (0, 0),
             peer_id: None,
-            error: None,
+            pending_errno: None,
             keepalive_enabled: false,
             peer_machine: machine,
             receive_queue: VecDeque::new(),
@@ -89,7 +89,7 @@ impl Stream {
             received_fin: false,
             is_write_shutdown: false,
             is_waiting_for_send_window: false,
-            silent_since: None,
+            silent_since_ns: None,
         }
     }
 
@@ -103,14 +103,14 @@ impl Stream {
         self.receive_queue_bytes + self.incoming_bytes
     }
 
-    /// Returns the stream's readiness as an `epoll` event mask. `unread_by_peer` is the number of
+    /// Returns the stream's readiness as an `epoll` event mask. `bytes_unread_by_peer` is the number of
     /// bytes that this end has sent and the peer has not read yet.
-    pub fn readiness(&self, unread_by_peer: usize) -> i32 {
+    pub fn ready_event_mask(&self, bytes_unread_by_peer: usize) -> i32 {
         if self.is_connecting {
             return 0;
         }
         let mut event_mask = 0;
-        if self.is_broken || self.error.is_some() {
+        if self.is_broken || self.pending_errno.is_some() {
             event_mask |=
                 libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
         }
@@ -127,7 +127,7 @@ impl Stream {
         }
         if self.peer_id.is_none() && !self.received_fin {
             event_mask |= libc::EPOLLOUT | libc::EPOLLHUP;
-        } else if unread_by_peer < WINDOW_BYTES {
+        } else if bytes_unread_by_peer < WINDOW_BYTES {
             event_mask |= libc::EPOLLOUT;
         }
         event_mask
@@ -160,7 +160,7 @@ impl Stream {
         buffer
             .iter_mut()
             .zip(queued_bytes)
-            .map(|(slot, byte)| *slot = *byte)
+            .map(|(buffer_byte, byte)| *buffer_byte = *byte)
             .count()
     }
 }
@@ -176,8 +176,8 @@ impl World {
             .descriptors
             .create_open_file(FileKind::Stream(Stream::new(machine)));
         for (stream_id, peer_id) in [(first_id, second_id), (second_id, first_id)] {
-            if let Some(stream_id) = self.descriptors.stream_mut(stream_id) {
-                stream_id.peer_id = Some(peer_id);
+            if let Some(stream) = self.descriptors.stream_mut(stream_id) {
+                stream.peer_id = Some(peer_id);
             }
         }
         (first_id, second_id)
@@ -190,7 +190,7 @@ impl World {
         let Some(sender) = self.descriptors.stream_mut(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
-        if let Some(errno) = sender.error.take() {
+        if let Some(errno) = sender.pending_errno.take() {
             return -errno as isize;
         }
         if sender.is_broken || sender.is_write_shutdown {
@@ -225,7 +225,7 @@ impl World {
             .and_then(|stream| stream.peer_id);
         peer_id
             .and_then(|peer_id| self.descriptors.stream_mut(peer_id))
-            .map_or(0, |peer_id| peer_id.unread_bytes())
+            .map_or(0, |peer_stream| peer_stream.unread_bytes())
     }
 
     /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte
@@ -234,7 +234,7 @@ impl World {
         let Some(receiver) = self.descriptors.stream_mut(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
-        if let Some(errno) = receiver.error.take() {
+        if let Some(errno) = receiver.pending_errno.take() {
             return -errno as isize;
         }
         if buffer.is_empty() {
@@ -297,7 +297,7 @@ impl World {
         else {
             return;
         };
-        let mut delay_ns = self.network.sample_latency_ns(&mut self.random, machines);
+        let mut delay_ns = self.network.sample_latency_ns(&mut self.rng, machines);
         if let Segment::Data(data) = &segment {
             delay_ns += self
                 .network
@@ -311,11 +311,11 @@ impl World {
     }
 
     fn schedule_segment_arrival(&mut self, receiver_id: usize, segment: Segment, delay_ns: u64) {
-        let now = self.now_ns;
+        let now_ns = self.now_ns;
         let Some(receiver) = self.descriptors.stream_mut(receiver_id) else {
             return;
         };
-        let arrival_ns = (now + delay_ns).max(receiver.latest_scheduled_arrival_ns);
+        let arrival_ns = (now_ns + delay_ns).max(receiver.latest_scheduled_arrival_ns);
         receiver.latest_scheduled_arrival_ns = arrival_ns;
         if let Segment::Data(data) = &segment {
             receiver.incoming_bytes += data.len();
@@ -330,7 +330,7 @@ impl World {
     }
 
     pub(super) fn deliver_next_segment(&mut self, stream_id: usize) {
-        let now = self.now_ns;
+        let now_ns = self.now_ns;
         let Some(receiver) = self.descriptors.stream_mut(stream_id) else {
             return;
         };
@@ -338,7 +338,7 @@ impl World {
             (receiver.machine, receiver.peer_machine, receiver.peer_id);
         if self.network.is_cut(peer_machine, machine) {
             self.schedule(
-                now + RETRANSMIT_INTERVAL_NS,
+                now_ns + RETRANSMIT_INTERVAL_NS,
                 Event::SegmentArrival { stream_id },
             );
             // The sender gets no acknowledgement, and eventually times out.
@@ -360,7 +360,7 @@ impl World {
             }
             Some(Segment::Fin) => receiver.received_fin = true,
             Some(Segment::Reset) => {
-                receiver.error = Some(if receiver.is_connecting {
+                receiver.pending_errno = Some(if receiver.is_connecting {
                     libc::ECONNREFUSED
                 } else {
                     libc::ECONNRESET
@@ -393,7 +393,7 @@ impl World {
         }
         let delay_ns = self
             .network
-            .sample_latency_ns(&mut self.random, (stream.machine, stream.peer_machine));
+            .sample_latency_ns(&mut self.rng, (stream.machine, stream.peer_machine));
         self.schedule_segment_arrival(
             peer_id,
             if has_unread_data {
@@ -410,23 +410,27 @@ impl World {
             return -libc::EINVAL;
         };
         let address = stream.local_address;
-        if self.network.listeners.contains_key(&address) {
+        if self.network.listener_ids_by_address.contains_key(&address) {
             return -libc::EADDRINUSE;
         }
-        if let Some(file) = self.descriptors.get(file_id) {
+        if let Some(file) = self.descriptors.open_file_mut(file_id) {
             file.kind = FileKind::Listener(Listener {
                 address,
                 backlog: VecDeque::new(),
             });
         }
-        self.network.listeners.insert(address, file_id);
+        self.network
+            .listener_ids_by_address
+            .insert(address, file_id);
         0
     }
 
     pub(super) fn on_listener_closed(&mut self, listener: &Listener) {
-        self.network.listeners.remove(&listener.address);
+        self.network
+            .listener_ids_by_address
+            .remove(&listener.address);
         for pending_stream_id in &listener.backlog {
-            self.release(*pending_stream_id);
+            self.release_open_file(*pending_stream_id);
         }
     }
 
@@ -451,11 +455,11 @@ impl World {
         stream.is_connecting = true;
         let delay_ns = self
             .network
-            .sample_latency_ns(&mut self.random, (machine, peer_machine));
-        let now = self.now_ns;
+            .sample_latency_ns(&mut self.rng, (machine, peer_machine));
+        let now_ns = self.now_ns;
         self.schedule(
-            now + delay_ns,
-            Event::Connect {
+            now_ns + delay_ns,
+            Event::SynArrival {
                 stream_id,
                 retry_count: 0,
             },
@@ -464,7 +468,7 @@ impl World {
     }
 
     pub(super) fn on_syn_arrival(&mut self, client_stream_id: usize, retry_count: u32) {
-        let now = self.now_ns;
+        let now_ns = self.now_ns;
         let Some(client) = self
             .descriptors
             .stream_mut(client_stream_id)
@@ -479,8 +483,8 @@ impl World {
         {
             if retry_count < CONNECT_RETRIES_MAX {
                 self.schedule(
-                    now + 1_000_000_000,
-                    Event::Connect {
+                    now_ns + 1_000_000_000,
+                    Event::SynArrival {
                         stream_id: client_stream_id,
                         retry_count: retry_count + 1,
                     },
@@ -492,8 +496,13 @@ impl World {
         }
         let delay_ns = self
             .network
-            .sample_latency_ns(&mut self.random, (server_machine, client_machine));
-        let Some(listener_id) = self.network.listeners.get(&server_address).copied() else {
+            .sample_latency_ns(&mut self.rng, (server_machine, client_machine));
+        let Some(listener_id) = self
+            .network
+            .listener_ids_by_address
+            .get(&server_address)
+            .copied()
+        else {
             self.schedule_segment_arrival(client_stream_id, Segment::Reset, delay_ns);
             return;
         };
@@ -505,11 +514,13 @@ impl World {
         let server_stream_id = self
             .descriptors
             .create_open_file(FileKind::Stream(server_stream));
-        if let Some(file) = self.descriptors.get(server_stream_id) {
+        if let Some(file) = self.descriptors.open_file_mut(server_stream_id) {
             file.ref_count = 1;
         }
-        if let Some(FileKind::Listener(listener)) =
-            self.descriptors.get(listener_id).map(|file| &mut file.kind)
+        if let Some(FileKind::Listener(listener)) = self
+            .descriptors
+            .open_file_mut(listener_id)
+            .map(|file| &mut file.kind)
         {
             listener.backlog.push_back(server_stream_id);
         }
@@ -522,7 +533,11 @@ impl World {
 
     /// Takes the next connection from a listener's backlog, and returns its stream id.
     pub fn accept(&mut self, listener_id: usize) -> Result<usize, i32> {
-        match self.descriptors.get(listener_id).map(|file| &mut file.kind) {
+        match self
+            .descriptors
+            .open_file_mut(listener_id)
+            .map(|file| &mut file.kind)
+        {
             Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),
             _ => Err(libc::EINVAL),
         }

@@ -136,13 +136,13 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     });
     // The thread may have been interrupted inside the allocator, so do not allocate until the
     // thread is known to be spinning.
-    let spin_check_result = try_borrow_world(|world| {
+    let suspend_ns_if_spinning = try_borrow_world(|world| {
         world
             .scheduler
             .current_spin_detector()
             .record_sample(sample)
     });
-    if let Some(suspend_ns) = spin_check_result.flatten() {
+    if let Some(suspend_ns) = suspend_ns_if_spinning.flatten() {
         gate::stop_intercepting();
         threads::pause(suspend_ns);
         gate::start_intercepting();

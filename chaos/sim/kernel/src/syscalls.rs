@@ -8,7 +8,7 @@ use super::descriptors::FileKind;
 use super::gate::real_syscall;
 use super::threads::{self, pause, wait};
 use super::world::borrow_world;
-use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
+use super::{abort_simulation, disk_syscalls, exit_process, killed, socket_syscalls, user};
 
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const FIRST_SIMULATED_FD: i32 = super::descriptors::FIRST_FD;
@@ -54,20 +54,20 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
         }
         _ => {}
     }
-    threads::charge_syscall();
+    threads::charge_and_maybe_preempt();
     killed::park_if_killed_outside_sled(syscall_number, arguments);
     let result = dispatch_syscall(syscall_number, arguments);
     // The machine may have been killed while the call was blocked.
     killed::park_if_killed_outside_sled(syscall_number, arguments);
     borrow_world(|world| {
-        let (thread_id, now) = (world.scheduler.current_thread_id() as u64, world.now_ns);
+        let (thread_id, now_ns) = (world.scheduler.current_thread_id() as u64, world.now_ns);
         world
             .trace
-            .record_step([now, thread_id, syscall_number as u64, result as u64]);
+            .record_syscall([now_ns, thread_id, syscall_number as u64, result as u64]);
         if world.trace.is_log_enabled() {
             let machine = world.current_machine();
             world.trace.log_line(
-                now,
+                now_ns,
                 "",
                 format_args!(
                     "machine {machine} thread {thread_id} call {syscall_number} -> {result}"
@@ -84,7 +84,7 @@ pub fn errno_result(errno: i32) -> SyscallResult {
 }
 
 pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
-    result.map_or_else(errno_result, |count| count as SyscallResult)
+    result.map_or_else(errno_result, |return_value| return_value as SyscallResult)
 }
 
 fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
@@ -102,10 +102,10 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
             arg1 as i32 & libc::TIMER_ABSTIME != 0,
         ),
         libc::SYS_getrandom => {
-            borrow_world(|world| world.random.fill(user::bytes_mut(arg0, arg1)));
+            borrow_world(|world| world.rng.fill(user::bytes_mut(arg0, arg1)));
             arg1 as SyscallResult
         }
-        libc::SYS_epoll_create1 => install_descriptor(
+        libc::SYS_epoll_create1 => create_file_and_fd(
             FileKind::Epoll(super::descriptors::EpollSet::default()),
             true,
         ),
@@ -116,7 +116,7 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
             None => errno_result(libc::EBADF),
         }),
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(fd, arg1, arg2, arg3 as i32),
-        libc::SYS_eventfd2 => install_descriptor(
+        libc::SYS_eventfd2 => create_file_and_fd(
             FileKind::EventFd(arg0 as u64),
             arg1 as i32 & libc::EFD_NONBLOCK == 0,
         ),
@@ -133,7 +133,7 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
                 match world
                     .descriptors
                     .file_id_of(fd)
-                    .and_then(|file_id| world.descriptors.get(file_id))
+                    .and_then(|file_id| world.descriptors.open_file_mut(file_id))
                 {
                     Some(file) => {
                         file.is_blocking = is_blocking;
@@ -146,7 +146,7 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
         libc::SYS_ioctl => errno_result(libc::ENOTTY),
         libc::SYS_prctl => {
             if arg0 as i32 == libc::PR_SET_NAME && user::c_str(arg1).starts_with(SLED_THREAD_NAME_PREFIX) {
-                borrow_world(|world| world.scheduler.move_current_to(0));
+                borrow_world(|world| world.scheduler.move_current_thread_to(0));
             }
             0
         }
@@ -186,8 +186,8 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
         libc::SYS_uname => {
             let mut uts_name: libc::utsname = user::zeroed();
             let host_name = format!("machine-{}", borrow_world(|world| world.current_machine()));
-            for (slot, byte) in uts_name.nodename.iter_mut().zip(host_name.bytes()) {
-                *slot = byte as i8;
+            for (nodename_byte, byte) in uts_name.nodename.iter_mut().zip(host_name.bytes()) {
+                *nodename_byte = byte as i8;
             }
             user::write_value(arg0, uts_name);
             0
@@ -195,7 +195,7 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
         _ => socket_syscalls::handle_socket_syscall(syscall_number, arguments)
             .or_else(|| disk_syscalls::handle_file_syscall(syscall_number, arguments))
             .unwrap_or_else(|| {
-                abort(&format!(
+                abort_simulation(&format!(
                     "the simulation does not implement system call {syscall_number} (arguments: {arguments:x?})"
                 ))
             }),
@@ -203,7 +203,7 @@ fn dispatch_syscall(syscall_number: libc::c_long, arguments: [usize; 6]) -> Sysc
 }
 
 /// Creates an open file of the given kind, and returns a new descriptor for it.
-pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
+pub fn create_file_and_fd(kind: FileKind, is_blocking: bool) -> SyscallResult {
     borrow_world(|world| {
         let (machine, file_id) = (
             world.current_machine(),
@@ -249,7 +249,7 @@ fn futex([futex_address, op, value, timespec_address, ..]: [usize; 6]) -> Syscal
             borrow_world(|world| world.scheduler.remove_futex_waiter(futex_address));
             errno_result(libc::ETIMEDOUT)
         }
-        _ => abort(&format!(
+        _ => abort_simulation(&format!(
             "the simulation does not implement futex operation {op}"
         )),
     }
@@ -271,8 +271,13 @@ fn sleep(time_ns: Option<u64>, is_absolute: bool) -> SyscallResult {
     0
 }
 
-fn epoll_wait(fd: i32, events_address: usize, max_events: usize, timeout_ms: i32) -> SyscallResult {
-    let Some(epoll_file_id) = borrow_world(|world| world.descriptors.file_id_of(fd)) else {
+fn epoll_wait(
+    epoll_fd: i32,
+    events_address: usize,
+    max_events: usize,
+    timeout_ms: i32,
+) -> SyscallResult {
+    let Some(epoll_file_id) = borrow_world(|world| world.descriptors.file_id_of(epoll_fd)) else {
         return errno_result(libc::EBADF);
     };
     let deadline_ns = (timeout_ms >= 0).then(|| {
@@ -316,7 +321,7 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
             return errno_result(libc::EBADF);
         };
         let machine = world.current_machine();
-        let Some(file) = world.descriptors.get(file_id) else {
+        let Some(file) = world.descriptors.open_file_mut(file_id) else {
             return errno_result(libc::EBADF);
         };
         match command as i32 {
@@ -344,13 +349,13 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
 
 /// Runs `operation`. If the descriptor is in blocking mode, retries for as long as `operation`
 /// returns `EAGAIN`.
-pub fn retry_blocking(fd: i32, mut operation: impl FnMut() -> SyscallResult) -> SyscallResult {
+pub fn retry_if_blocking(fd: i32, mut operation: impl FnMut() -> SyscallResult) -> SyscallResult {
     /// Retry interval of a blocked call.
     const POLL_INTERVAL_NS: u64 = 100_000;
     let is_blocking = borrow_world(|world| {
         let file_id = world.descriptors.file_id_of(fd);
         file_id
-            .and_then(|file_id| world.descriptors.get(file_id))
+            .and_then(|file_id| world.descriptors.open_file_mut(file_id))
             .is_some_and(|file| file.is_blocking)
     });
     loop {

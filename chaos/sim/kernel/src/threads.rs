@@ -25,7 +25,7 @@ const YIELD_COST_NS: u64 = 1_000;
 const SYSCALLS_PER_PREEMPTION: u64 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
+enum ThreadState {
     /// Running or runnable.
     Ready,
     /// Blocked until it is woken or times out.
@@ -34,9 +34,9 @@ enum State {
     Dead,
 }
 
-struct Thread {
+struct SimulatedThread {
     machine: MachineId,
-    state: State,
+    state: ThreadState,
     /// Incremented for each wait, so that the timeout of an earlier wait cannot end a later one.
     wait_id: u64,
     is_woken: bool,
@@ -48,7 +48,7 @@ struct Thread {
 }
 
 pub struct Scheduler {
-    threads_by_id: Vec<Thread>,
+    threads_by_id: Vec<SimulatedThread>,
     run_queue: Vec<usize>,
     current_thread_id: usize,
     /// TID of a real thread that is exiting. The next thread to run waits until the exit is
@@ -58,7 +58,7 @@ pub struct Scheduler {
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
     /// Addresses of the futex words on which `pthread_join` waits. The real kernel clears such a
     /// word when the joined thread exits.
-    join_futexes: Vec<usize>,
+    join_futex_addresses: Vec<usize>,
     /// Machines whose threads are suspended, as if by SIGSTOP. Each maps to the ids of the threads
     /// that will become runnable when the machine is resumed.
     frozen_machines: BTreeMap<MachineId, Vec<usize>>,
@@ -83,7 +83,7 @@ impl Scheduler {
             current_thread_id: 0,
             exiting_tid: None,
             futex_waiters: BTreeMap::new(),
-            join_futexes: Vec::new(),
+            join_futex_addresses: Vec::new(),
             frozen_machines: BTreeMap::new(),
         };
         scheduler.add_thread(0, calling_host_tid());
@@ -95,9 +95,9 @@ impl Scheduler {
     fn add_thread(&mut self, machine: MachineId, host_tid: i32) -> &'static AtomicU32 {
         let turn_futex: &'static AtomicU32 = Box::leak(Box::default());
         self.run_queue.push(self.threads_by_id.len());
-        self.threads_by_id.push(Thread {
+        self.threads_by_id.push(SimulatedThread {
             machine,
-            state: State::Ready,
+            state: ThreadState::Ready,
             wait_id: 0,
             is_woken: false,
             turn_futex,
@@ -127,14 +127,14 @@ impl Scheduler {
 
     /// Moves the current thread to `machine`. Threads that it spawns afterwards belong to that
     /// machine too.
-    pub fn move_current_to(&mut self, machine: MachineId) {
+    pub fn move_current_thread_to(&mut self, machine: MachineId) {
         self.threads_by_id[self.current_thread_id].machine = machine;
     }
 
     /// Wakes a thread. Does nothing if the thread is not waiting.
     pub fn wake(&mut self, thread_id: usize) {
-        if self.threads_by_id[thread_id].state == State::Waiting {
-            self.threads_by_id[thread_id].state = State::Ready;
+        if self.threads_by_id[thread_id].state == ThreadState::Waiting {
+            self.threads_by_id[thread_id].state = ThreadState::Ready;
             self.threads_by_id[thread_id].is_woken = true;
             self.run_queue.push(thread_id);
         }
@@ -164,37 +164,37 @@ impl Scheduler {
         woken_count
     }
 
-    /// Queues the current thread on the futex word at `address`. Set `is_join` for a wait in
+    /// Queues the current thread on the futex word at `address`. Set `is_pthread_join_wait` for a wait in
     /// `pthread_join`. The real kernel clears that word when the joined thread exits, so no
     /// simulated call would wake the waiter.
-    pub fn add_futex_waiter(&mut self, address: usize, is_join: bool) {
+    pub fn add_futex_waiter(&mut self, address: usize, is_pthread_join_wait: bool) {
         self.futex_waiters
             .entry(address)
             .or_default()
             .push_back(self.current_thread_id);
-        if is_join {
-            self.join_futexes.push(address);
+        if is_pthread_join_wait {
+            self.join_futex_addresses.push(address);
         }
     }
 
     /// Removes the current thread from a futex word's queue.
     pub fn remove_futex_waiter(&mut self, address: usize) {
-        let current_id = self.current_thread_id;
-        if let Some(waiters) = self.futex_waiters.get_mut(&address) {
-            waiters.retain(|waiter| *waiter != current_id);
+        let current_thread_id = self.current_thread_id;
+        if let Some(waiter_ids) = self.futex_waiters.get_mut(&address) {
+            waiter_ids.retain(|waiter_id| *waiter_id != current_thread_id);
         }
     }
 
     /// Wakes the threads that wait in `pthread_join` for an exited thread.
     fn wake_joiners(&mut self) {
-        for address in std::mem::take(&mut self.join_futexes) {
+        for address in std::mem::take(&mut self.join_futex_addresses) {
             if !self.futex_waiters.contains_key(&address) {
                 continue;
             }
             if super::user::read_value::<u32>(address) == Some(0) {
                 self.wake_futex_waiters(address, usize::MAX);
             } else {
-                self.join_futexes.push(address);
+                self.join_futex_addresses.push(address);
             }
         }
     }
@@ -202,7 +202,7 @@ impl Scheduler {
     /// Kills a machine's threads. The threads keep running until they have released any
     /// process-wide locks, and are then parked; see [`super::killed`].
     pub fn kill_machine(&mut self, machine: MachineId) {
-        self.freeze(machine, false);
+        self.set_frozen(machine, false);
         for thread in self
             .threads_by_id
             .iter_mut()
@@ -213,15 +213,15 @@ impl Scheduler {
     }
 
     /// Suspends all threads of a machine, or resumes them if `is_frozen` is false.
-    pub fn freeze(&mut self, machine: MachineId, is_frozen: bool) {
+    pub fn set_frozen(&mut self, machine: MachineId, is_frozen: bool) {
         if is_frozen {
             self.frozen_machines.entry(machine).or_default();
         } else {
-            let suspended_threads = self.frozen_machines.remove(&machine).unwrap_or_default();
+            let suspended_thread_ids = self.frozen_machines.remove(&machine).unwrap_or_default();
             self.run_queue.extend(
-                suspended_threads
+                suspended_thread_ids
                     .into_iter()
-                    .filter(|thread_id| self.threads_by_id[*thread_id].state == State::Ready),
+                    .filter(|thread_id| self.threads_by_id[*thread_id].state == ThreadState::Ready),
             );
         }
     }
@@ -230,8 +230,8 @@ impl Scheduler {
 impl World {
     pub(super) fn on_wait_timeout(&mut self, thread_id: usize, wait_id: u64) {
         let waiter = &mut self.scheduler.threads_by_id[thread_id];
-        if waiter.state == State::Waiting && waiter.wait_id == wait_id {
-            waiter.state = State::Ready;
+        if waiter.state == ThreadState::Waiting && waiter.wait_id == wait_id {
+            waiter.state = ThreadState::Ready;
             self.scheduler.run_queue.push(thread_id);
         }
     }
@@ -241,20 +241,22 @@ impl World {
         loop {
             self.run_due_events();
             if !self.scheduler.run_queue.is_empty() {
-                let index = self.random.below(self.scheduler.run_queue.len() as u64) as usize;
+                let index = self.rng.below(self.scheduler.run_queue.len() as u64) as usize;
                 let thread_id = self.scheduler.run_queue.swap_remove(index);
                 match self
                     .scheduler
                     .frozen_machines
                     .get_mut(&self.scheduler.threads_by_id[thread_id].machine)
                 {
-                    Some(suspended_threads) => suspended_threads.push(thread_id),
+                    Some(suspended_thread_ids) => suspended_thread_ids.push(thread_id),
                     None => return thread_id,
                 }
                 continue;
             }
             let Some(((next_event_ns, _), _)) = self.events.first_key_value() else {
-                super::abort("deadlock: all simulated threads are waiting and no event is pending");
+                super::abort_simulation(
+                    "deadlock: all simulated threads are waiting and no event is pending",
+                );
             };
             self.now_ns = *next_event_ns;
         }
@@ -265,11 +267,11 @@ impl World {
 /// waiting.
 fn switch_thread() {
     let (own_turn_futex, next_turn_futex) = borrow_world(|world| {
-        let current_id = world.scheduler.current_thread_id;
+        let current_thread_id = world.scheduler.current_thread_id;
         let next_thread_id = world.pick_next_thread();
         (
-            world.scheduler.threads_by_id[current_id].turn_futex,
-            (next_thread_id != current_id)
+            world.scheduler.threads_by_id[current_thread_id].turn_futex,
+            (next_thread_id != current_thread_id)
                 .then(|| world.scheduler.set_current_thread(next_thread_id)),
         )
     });
@@ -319,17 +321,17 @@ fn reap_exiting_thread() {
 /// timeout.
 pub fn wait(deadline_ns: Option<u64>) -> bool {
     borrow_world(|world| {
-        let current_id = world.scheduler.current_thread_id;
-        let thread = &mut world.scheduler.threads_by_id[current_id];
-        thread.state = State::Waiting;
+        let current_thread_id = world.scheduler.current_thread_id;
+        let thread = &mut world.scheduler.threads_by_id[current_thread_id];
+        thread.state = ThreadState::Waiting;
         thread.is_woken = false;
         thread.wait_id += 1;
         let wait_id = thread.wait_id;
         if let Some(deadline_ns) = deadline_ns {
             world.schedule(
                 deadline_ns,
-                Event::Timeout {
-                    thread_id: current_id,
+                Event::WaitTimeout {
+                    thread_id: current_thread_id,
                     wait_id,
                 },
             );
@@ -346,11 +348,11 @@ pub fn pause(duration_ns: u64) {
 }
 
 /// Advances time by the cost of a system call, and may preempt the current thread.
-pub fn charge_syscall() {
+pub fn charge_and_maybe_preempt() {
     let is_preempted = borrow_world(|world| {
         world.scheduler.current_spin_detector().reset();
         world.now_ns += SYSCALL_COST_NS;
-        world.random.once_in(SYSCALLS_PER_PREEMPTION)
+        world.rng.once_in(SYSCALLS_PER_PREEMPTION)
     });
     if is_preempted {
         reschedule();
@@ -372,8 +374,8 @@ pub fn yield_now() {
 
 fn reschedule() {
     borrow_world(|world| {
-        let current_id = world.scheduler.current_thread_id;
-        world.scheduler.run_queue.push(current_id);
+        let current_thread_id = world.scheduler.current_thread_id;
+        world.scheduler.run_queue.push(current_thread_id);
     });
     switch_thread();
 }
@@ -381,8 +383,8 @@ fn reschedule() {
 /// Parks the current thread permanently, without freeing its stack or anything that it holds.
 pub fn park_forever() -> ! {
     borrow_world(|world| {
-        let current_id = world.scheduler.current_thread_id;
-        world.scheduler.threads_by_id[current_id].state = State::Dead;
+        let current_thread_id = world.scheduler.current_thread_id;
+        world.scheduler.threads_by_id[current_thread_id].state = ThreadState::Dead;
     });
     loop {
         switch_thread();
@@ -393,7 +395,7 @@ pub fn park_forever() -> ! {
 pub fn exit_thread() -> ! {
     let next_turn_futex = borrow_world(|world| {
         let scheduler = &mut world.scheduler;
-        scheduler.threads_by_id[scheduler.current_thread_id].state = State::Dead;
+        scheduler.threads_by_id[scheduler.current_thread_id].state = ThreadState::Dead;
         scheduler.exiting_tid = Some(scheduler.threads_by_id[scheduler.current_thread_id].host_tid);
         let next_thread_id = world.pick_next_thread();
         world.scheduler.set_current_thread(next_thread_id)
@@ -447,7 +449,7 @@ struct SpawnInfo {
 /// Same requirements as `pthread_create`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pthread_create(
-    out_thread_id: *mut u64,
+    out_pthread: *mut u64,
     attributes: *const c_void,
     start_routine: ThreadStartFn,
     argument: *mut c_void,
@@ -462,7 +464,7 @@ unsafe extern "C" fn pthread_create(
     };
     if !is_active() {
         // SAFETY: the caller's arguments are passed on unchanged.
-        return unsafe { real_pthread_create(out_thread_id, attributes, start_routine, argument) };
+        return unsafe { real_pthread_create(out_pthread, attributes, start_routine, argument) };
     }
     let turn_futex = borrow_world(|world| world.scheduler.add_thread(world.current_machine(), 0));
     let spawn_info: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
@@ -471,18 +473,18 @@ unsafe extern "C" fn pthread_create(
         turn_futex,
         has_started: AtomicBool::new(false),
     }));
-    // SAFETY: the caller's `out_thread_id` and `attributes` are passed on unchanged, and `thread_main`
+    // SAFETY: the caller's `out_pthread` and `attributes` are passed on unchanged, and `thread_main`
     // gets the `SpawnInfo` that it expects.
     let error_code = unsafe {
         real_pthread_create(
-            out_thread_id,
+            out_pthread,
             attributes,
             thread_main,
             (&raw const *spawn_info).cast_mut().cast(),
         )
     };
     if error_code != 0 {
-        super::abort("failed to create a thread on the host");
+        super::abort_simulation("failed to create a thread on the host");
     }
     // The new thread runs glibc's startup code concurrently with this thread. Wait until that code
     // has finished, so that once again only one thread runs.
@@ -497,13 +499,13 @@ extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` above passes a leaked `SpawnInfo`.
     let spawn_info = unsafe { &*spawn_info.cast::<SpawnInfo>() };
     if !gate::enable_dispatch_for_thread() {
-        super::abort("failed to enable syscall user dispatch for a new thread");
+        super::abort_simulation("failed to enable syscall user dispatch for a new thread");
     }
     spawn_info.has_started.store(true, Ordering::Release);
     await_turn(spawn_info.turn_futex);
     borrow_world(|world| {
-        let (current_id, host_tid) = (world.scheduler.current_thread_id, calling_host_tid());
-        world.scheduler.threads_by_id[current_id].host_tid = host_tid;
+        let (current_thread_id, host_tid) = (world.scheduler.current_thread_id, calling_host_tid());
+        world.scheduler.threads_by_id[current_thread_id].host_tid = host_tid;
         RUNNING_TID.store(host_tid, Ordering::Relaxed);
     });
     gate::start_intercepting();

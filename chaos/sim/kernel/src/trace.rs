@@ -18,7 +18,7 @@ const LINE_BYTES_MAX: usize = 2048;
 /// The running digest and the buffered text log.
 pub struct Trace {
     digest: u64,
-    step_count: u64,
+    syscall_count: u64,
     log_buffer: Vec<u8>,
     is_log_enabled: bool,
 }
@@ -27,7 +27,7 @@ impl Trace {
     pub fn new(is_log_enabled: bool) -> Self {
         Self {
             digest: 0xcbf2_9ce4_8422_2325,
-            step_count: 0,
+            syscall_count: 0,
             log_buffer: Vec::with_capacity(BUFFER_BYTES),
             is_log_enabled,
         }
@@ -35,9 +35,9 @@ impl Trace {
 
     /// Adds one system call to the digest. The fields are its time, thread id, call number and
     /// result.
-    pub fn record_step(&mut self, step_fields: [u64; 4]) {
-        self.step_count += 1;
-        for word in step_fields {
+    pub fn record_syscall(&mut self, syscall_fields: [u64; 4]) {
+        self.syscall_count += 1;
+        for word in syscall_fields {
             self.digest = (self.digest ^ word)
                 .wrapping_mul(0x0000_0100_0000_01b3)
                 .rotate_left(23);
@@ -92,8 +92,8 @@ impl Trace {
         self.log_buffer.clear();
     }
 
-    pub fn step_count_and_digest(&self) -> (u64, u64) {
-        (self.step_count, self.digest)
+    pub fn syscall_count_and_digest(&self) -> (u64, u64) {
+        (self.syscall_count, self.digest)
     }
 }
 

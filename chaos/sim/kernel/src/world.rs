@@ -22,7 +22,7 @@ pub struct World {
     /// The simulation's global time ("world time"), in nanoseconds since the start.
     pub now_ns: u64,
     /// The source of all randomness, initialised from the seed.
-    pub random: Random,
+    pub rng: Random,
     pub scheduler: Scheduler,
     /// Pending events, keyed by time and sequence number.
     pub events: BTreeMap<(u64, u64), Event>,
@@ -39,11 +39,11 @@ pub struct World {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
     /// A thread's wait times out. Ignored if that wait has already ended.
-    Timeout { thread_id: usize, wait_id: u64 },
+    WaitTimeout { thread_id: usize, wait_id: u64 },
     /// The next TCP segment arrives at a stream, which is one end of a TCP connection.
     SegmentArrival { stream_id: usize },
     /// A connecting stream's SYN arrives at the server.
-    Connect { stream_id: usize, retry_count: u32 },
+    SynArrival { stream_id: usize, retry_count: u32 },
     /// A stream sends a keep-alive probe to its peer.
     Probe { stream_id: usize },
 }
@@ -156,16 +156,16 @@ impl World {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Timeout {
-                thread_id: thread,
+            Event::WaitTimeout {
+                thread_id,
                 wait_id: expired_wait_id,
-            } => self.on_wait_timeout(thread, expired_wait_id),
-            Event::SegmentArrival { stream_id: stream } => self.deliver_next_segment(stream),
-            Event::Connect {
-                stream_id: stream,
+            } => self.on_wait_timeout(thread_id, expired_wait_id),
+            Event::SegmentArrival { stream_id } => self.deliver_next_segment(stream_id),
+            Event::SynArrival {
+                stream_id,
                 retry_count,
-            } => self.on_syn_arrival(stream, retry_count),
-            Event::Probe { stream_id: stream } => self.probe(stream),
+            } => self.on_syn_arrival(stream_id, retry_count),
+            Event::Probe { stream_id } => self.probe_silent_peer(stream_id),
         }
     }
 }

@@ -48,8 +48,8 @@ impl WorkloadClient {
             items.push(GetItem::new(key).with_range(range));
         }
         let start_us = self.recorder.now_us();
-        let outcomes = timeout(OPERATION_TIMEOUT, self.batch_endpoint.get_many(&items)).await;
-        let outcomes = outcomes.unwrap_or_else(|_| {
+        let timeout_result = timeout(OPERATION_TIMEOUT, self.batch_endpoint.get_many(&items)).await;
+        let outcomes = timeout_result.unwrap_or_else(|_| {
             vec![Some(Outcome::Failed(TIMEOUT_REASON.to_owned())); items.len()]
         });
         for (item, outcome) in items.into_iter().zip(outcomes) {
@@ -67,7 +67,10 @@ impl WorkloadClient {
     pub(super) async fn perform_put_batch(&mut self) {
         let mut writes = Vec::new();
         for key in self.choose_keys(&[("hot", HOT_KEY_COUNT), ("cold", COLD_KEY_COUNT)]) {
-            let condition = match (self.rng.random_range(0..5), self.last_seen_values.get(&key)) {
+            let condition = match (
+                self.rng.random_range(0..5),
+                self.last_seen_value_by_key.get(&key),
+            ) {
                 (0, _) => Condition::Absent,
                 (1, Some(last_value)) => Condition::Is(*last_value),
                 _ => Condition::None,
@@ -79,8 +82,9 @@ impl WorkloadClient {
             writes.push((key, self.next_value(object_bytes), condition));
         }
         let start_us = self.recorder.now_us();
-        let outcomes = timeout(OPERATION_TIMEOUT, self.batch_endpoint.put_many(&writes)).await;
-        let outcomes = outcomes
+        let timeout_result =
+            timeout(OPERATION_TIMEOUT, self.batch_endpoint.put_many(&writes)).await;
+        let outcomes = timeout_result
             .unwrap_or_else(|_| vec![Outcome::Unknown(TIMEOUT_REASON.to_owned()); writes.len()]);
         for ((key, value, condition), outcome) in writes.into_iter().zip(outcomes) {
             let action = Action::Put {

@@ -48,10 +48,14 @@ pub(super) async fn run(session: &Session, command: BucketCommand) -> Result<()>
     }
 }
 
-async fn create(name: BucketName, owner: Option<&str>, session: &Session) -> Result<()> {
+async fn create(
+    name: BucketName,
+    owner_name_or_key: Option<&str>,
+    session: &Session,
+) -> Result<()> {
     let create_future =
         session.with_gateway(Fabric::Auto, KeysConfig::default(), async |gateway| {
-            create_bucket(gateway, &name, owner).await
+            create_bucket(gateway, &name, owner_name_or_key).await
         });
     let owner_name = create_future.await?;
     outln!(session, "created bucket {name}, owned by {owner_name}");
@@ -63,7 +67,7 @@ async fn create(name: BucketName, owner: Option<&str>, session: &Session) -> Res
 pub(crate) async fn create_bucket(
     gateway: &Gateway,
     name: &BucketName,
-    owner: Option<&str>,
+    owner_name_or_key: Option<&str>,
 ) -> Result<String> {
     let metadata = gateway.metadata();
     let config = metadata.refresh_config().await?;
@@ -73,7 +77,7 @@ pub(crate) async fn create_bucket(
             user_display_name(&config, &bucket.owner)
         );
     }
-    let (owner_credentials, owner_id) = resolve_owner(&config, owner)?;
+    let (owner_credentials, owner_id) = resolve_owner(&config, owner_name_or_key)?;
     let mut settings = BucketSettings::default();
     let requester = Requester::new(&owner_credentials.access_key, &owner_credentials.secret_key);
     acls::authorize_and_init_bucket(
@@ -85,18 +89,18 @@ pub(crate) async fn create_bucket(
     )
     .await
     .map_err(rejection_to_error)?;
-    let (name, owner_credentials, created_ms) = (name.clone(), owner_id, now_ms());
+    let (name, owner_id, created_ms) = (name.clone(), owner_id, now_ms());
     // Use `CreateBucket` when the settings are the defaults. Clusters at an older feature level
     // (protocol version) reject `CreateBucketWithSettings`.
     let command = match settings == BucketSettings::default() {
         true => ClusterCommand::CreateBucket {
             name,
-            owner: owner_credentials,
+            owner: owner_id,
             created_ms,
         },
         false => ClusterCommand::CreateBucketWithSettings {
             name,
-            owner: owner_credentials,
+            owner: owner_id,
             created_ms,
             settings,
         },
@@ -116,7 +120,7 @@ async fn remove(name: BucketName, session: &Session) -> Result<()> {
             } = root_user(&config).context("the cluster has no root user")?;
             let access_request =
                 Requester::new(access_key, secret_key).access_request(name.clone(), None);
-            let remove_result = buckets::remove(
+            let remove_result = buckets::delete_bucket(
                 gateway,
                 &access_request.for_actions(&["s3:DeleteBucket"], None),
             )
@@ -139,15 +143,15 @@ async fn list(session: &Session) -> Result<()> {
             Versioning::Enabled => "enabled",
             Versioning::Suspended => "suspended",
         };
-        let (name, created) = (bucket.name.to_string(), iso_date(bucket.created_ms));
+        let (name, creation_date) = (bucket.name.to_string(), iso_date(bucket.created_ms));
         vec![
             name,
             user_display_name(&config, &bucket.owner),
-            created,
+            creation_date,
             versioning.to_owned(),
         ]
     };
-    let bucket_json = |bucket: &&Bucket| {
+    let bucket_to_json = |bucket: &&Bucket| {
         let versioning = match config.bucket_settings(bucket.id).versioning {
             Versioning::Off => "off",
             Versioning::Enabled => "enabled",
@@ -158,7 +162,7 @@ async fn list(session: &Session) -> Result<()> {
             "versioning": versioning, "being_removed": bucket.state == BucketState::Closing,
         })
     };
-    session.set_result(buckets.iter().map(bucket_json).collect());
+    session.set_result(buckets.iter().map(bucket_to_json).collect());
     let rows: Vec<_> = buckets.into_iter().map(format_row).collect();
     session.print_table(&["bucket", "owner", "created", "versions"], &rows);
     Ok(())
@@ -197,7 +201,7 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
         .into_iter()
         .flat_map(|owner| owner.keys.keys());
     let enabled_credentials = access_keys
-        .filter_map(|key| config.users.get(key))
+        .filter_map(|access_key| config.users.get(access_key))
         .find(|credentials| credentials.enabled);
     Ok((enabled_credentials.unwrap_or(user), owner_id.to_owned()))
 }

@@ -16,17 +16,17 @@ pub async fn run(session: &Session) -> Result<()> {
     for (
         policy,
         LintFinding {
-            statement_label: statement,
+            statement_label,
             is_deny,
             problem,
         },
     ) in &findings
     {
         let effect = if *is_deny { "Deny" } else { "Allow" };
-        json_findings.push(json!({ "policy": policy, "statement": statement, "effect": effect, "problem": problem }));
+        json_findings.push(json!({ "policy": policy, "statement": statement_label, "effect": effect, "problem": problem }));
         // Policies are user input. Replace control characters, so that a policy cannot inject lines
         // into the output.
-        let line = format!("{policy}, {statement} ({effect}): {problem}");
+        let line = format!("{policy}, {statement_label} ({effect}): {problem}");
         session.print(line.replace(char::is_control, "\u{fffd}"));
     }
     session.set_result(Value::Array(json_findings));

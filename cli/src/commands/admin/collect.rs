@@ -20,7 +20,9 @@ pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
     let ClusterResponse::StateMark(previous_state_mark) =
         metadata.cluster_query(ClusterQuery::StateMark).await?
     else {
-        bail!("failed to resume garbage collection: unexpected response type from the metadata service");
+        bail!(
+            "failed to resume garbage collection: unexpected response type from the metadata service"
+        );
     };
     let new_state_mark = StateMark {
         id: rand::random(),

@@ -14,7 +14,7 @@ const ATTEMPTS_MAX: usize = 10;
 
 /// The value of an option that is either on or off.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Switch {
+pub enum OnOff {
     /// Enabled.
     On,
     /// Disabled.
@@ -30,7 +30,7 @@ pub struct DefaultsArguments {
     object_ownership: Option<Ownership>,
     /// Whether new buckets block all public access.
     #[arg(long, value_name = "SWITCH")]
-    public_access_block: Option<Switch>,
+    public_access_block: Option<OnOff>,
 }
 
 fn parse_ownership(name: &str) -> Result<Ownership> {
@@ -45,21 +45,21 @@ pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Resu
         let config = metadata.refresh_config().await?;
         let current_defaults =
             BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
-        let block_public_access = arguments
+        let requested_public_access_block = arguments
             .public_access_block
-            .map(|switch| switch == Switch::On);
+            .map(|switch| switch == OnOff::On);
         let new_defaults = BucketDefaults {
             object_ownership: arguments
                 .object_ownership
                 .unwrap_or(current_defaults.object_ownership),
-            public_access_block: block_public_access
+            public_access_block: requested_public_access_block
                 .unwrap_or(current_defaults.public_access_block),
         };
         if new_defaults != current_defaults {
-            let documents = vec![(DOCUMENT_NAME.to_owned(), Some(new_defaults.to_text()))];
-            let revision = config.identities.revision;
+            let documents = vec![(DOCUMENT_NAME.to_owned(), Some(new_defaults.to_document()))];
+            let expected_revision = config.identities.revision;
             let change = IdentityChange {
-                expected_revision: revision,
+                expected_revision,
                 documents,
                 ..IdentityChange::default()
             };

@@ -78,9 +78,9 @@ async fn encrypt_objects(
 ) -> Result<EncryptionProgress> {
     let config = gateway.metadata().refresh_config().await?;
     let root = root_user(&config).context("the cluster has no root user")?;
-    let bucket = BucketName::new(&arguments.bucket)?;
+    let bucket_name = BucketName::new(&arguments.bucket)?;
     let access_request =
-        Requester::new(&root.access_key, &root.secret_key).access_request(bucket, None);
+        Requester::new(&root.access_key, &root.secret_key).access_request(bucket_name, None);
     let scope = EncryptionScope {
         prefix: arguments.prefix.clone(),
         start_after: arguments.after.clone(),

@@ -38,28 +38,28 @@ fn parse_key_value(text: &str) -> Result<(String, String)> {
 pub async fn run(session: &Session, arguments: ExplainArguments) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
     let ExplainArguments {
-        user,
+        user: user_or_access_key,
         action,
         resource,
-        context,
+        context: condition_keys,
     } = arguments;
     let Verdict {
-        principal_arn: principal,
+        principal_arn,
         action,
-        resource,
+        resource_arn,
         decision,
     } = explain(
         &config,
         &ExplainQuery {
-            user,
+            user_or_access_key,
             action,
-            resource,
-            condition_keys: context,
+            resource_arn: resource,
+            condition_keys,
         },
     )?;
     let Decision { is_allowed, reason } = &decision;
     session.set_result(json!({
-        "allowed": is_allowed, "reason": reason, "principal": principal, "action": action, "resource": resource,
+        "allowed": is_allowed, "reason": reason, "principal": principal_arn, "action": action, "resource": resource_arn,
     }));
     outln!(session, "{decision}");
     if *is_allowed {

@@ -47,24 +47,21 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
     let metadata = session.metadata().await?;
     let status = fetch_cluster_status(&metadata).await?;
     let GatewayCommand::Forget { name, force } = command else {
-        let lease_json = |lease: GatewayLease<'_>| {
-            let silent_ms = lease
+        let lease_to_json = |lease: GatewayLease<'_>| {
+            let heartbeat_age_ms = lease
                 .heartbeat_age
                 .map(|elapsed| elapsed.as_millis() as u64);
             json!({
-                "name": lease.name, "state": state_label(&lease), "silent_ms": silent_ms, "responding": !lease.is_silent(),
+                "name": lease.gateway_name, "state": state_label(&lease), "silent_ms": heartbeat_age_ms, "responding": !lease.is_silent(),
             })
         };
-        session.set_result(gateway_leases(&status).map(lease_json).collect());
+        session.set_result(gateway_leases(&status).map(lease_to_json).collect());
         let format_row = |lease: GatewayLease<'_>| {
-            let last_heartbeat_text =
-                lease
-                    .heartbeat_age
-                    .map_or("-".to_owned(), |since_last_heartbeat| {
-                        format!("{} ago", format_elapsed(since_last_heartbeat.as_secs()))
-                    });
+            let last_heartbeat_text = lease.heartbeat_age.map_or("-".to_owned(), |heartbeat_age| {
+                format!("{} ago", format_elapsed(heartbeat_age.as_secs()))
+            });
             vec![
-                lease.name.to_owned(),
+                lease.gateway_name.to_owned(),
                 last_heartbeat_text,
                 state_label(&lease).to_owned(),
             ]
@@ -76,7 +73,7 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
         return Ok(());
     };
     let matching_leases: Vec<GatewayLease<'_>> = gateway_leases(&status)
-        .filter(|lease| lease.name == name)
+        .filter(|lease| lease.gateway_name == name)
         .collect();
     if matching_leases.is_empty() {
         bail!(

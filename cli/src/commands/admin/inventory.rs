@@ -22,9 +22,12 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     let overview = Overview::collect(&metadata, ScanDepth::Quick).await?;
     let host_names = HostNames::load(session, &*metadata.refresh_config().await?);
     let (mut nodes, mut disks) = (Vec::new(), Vec::new());
-    for (id, node) in &overview.health.status.map.nodes {
-        let (host, node_status) = (host_names.host_of(*id, node), overview.node_json(*id, node));
-        let node_disks = node_status["targets"]
+    for (node_id, node) in &overview.health.status.map.nodes {
+        let (host, node_status) = (
+            host_names.host_of(*node_id, node),
+            overview.node_json(*node_id, node),
+        );
+        let disk_statuses = node_status["targets"]
             .as_array()
             .map(Vec::as_slice)
             .unwrap_or_default();
@@ -35,7 +38,7 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
             node_status["state"].clone()
         };
         let is_serving = !is_suspect && state != "DOWN" && state != "out";
-        let disk_json = |disk: &Value| {
+        let disk_to_json = |disk: &Value| {
             let state = match () {
                 () if disk["state"] == "lost" => json!("lost"),
                 () if disk["late"] == true => json!("late"),
@@ -44,17 +47,17 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
                 () => disk["state"].clone(),
             };
             json!({
-                "id": disk["id"], "node": id.0, "host": host, "state": state, "used_bytes": disk["used_bytes"],
+                "id": disk["id"], "node": node_id.0, "host": host, "state": state, "used_bytes": disk["used_bytes"],
                 "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
             })
         };
         // Omit lost disks that have been replaced. They are recognizable because their node no
         // longer reports their health.
-        let is_current = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
-        let node_disks: Vec<Value> = node_disks
+        let is_not_replaced = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
+        let node_disks: Vec<Value> = disk_statuses
             .iter()
-            .filter(is_current)
-            .map(disk_json)
+            .filter(is_not_replaced)
+            .map(disk_to_json)
             .collect();
         // If the node has reported no sizes, the sum is `None`, so that it shows as unknown instead
         // of zero.
@@ -65,7 +68,7 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
                 .reduce(u64::saturating_add)
         };
         nodes.push(json!({
-            "id": id.0, "host": host, "rack": node.rack, "state": state, "disks": node_disks.len(),
+            "id": node_id.0, "host": host, "rack": node.rack, "state": state, "disks": node_disks.len(),
             "used_bytes": sum_disk_field("used_bytes"), "capacity_bytes": sum_disk_field("capacity_bytes"),
             "shards_to_rebuild": node_status["shards_left"], "endpoints": node.endpoints,
         }));
@@ -76,8 +79,8 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
 
 /// Prints `json_rows` as a table, and sets them as the `--json` result. `columns` holds each
 /// column's title and JSON field name.
-fn print_table(session: &Session, json_rows: Vec<Value>, columns: &[(&str, &str)]) {
-    let format_cell = |object: &Value, field_name: &str| match &object[field_name] {
+fn print_and_set_result(session: &Session, json_rows: Vec<Value>, columns: &[(&str, &str)]) {
+    let format_cell = |json_row: &Value, field_name: &str| match &json_row[field_name] {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
         bytes if field_name.ends_with("_bytes") => {
@@ -85,10 +88,10 @@ fn print_table(session: &Session, json_rows: Vec<Value>, columns: &[(&str, &str)
         }
         value => value.to_string(),
     };
-    let format_row = |object| {
+    let format_row = |json_row| {
         columns
             .iter()
-            .map(|(_, field)| format_cell(object, field))
+            .map(|(_, field_name)| format_cell(json_row, field_name))
             .collect()
     };
     let titles: Vec<&str> = columns.iter().map(|(title, _)| *title).collect();
@@ -110,7 +113,7 @@ pub(super) async fn list_nodes(session: &Session) -> Result<()> {
         ("capacity", "capacity_bytes"),
         ("shards to rebuild", "shards_to_rebuild"),
     ];
-    print_table(session, fetch_nodes_and_disks(session).await?.0, &columns);
+    print_and_set_result(session, fetch_nodes_and_disks(session).await?.0, &columns);
     Ok(())
 }
 
@@ -135,7 +138,7 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
     } else {
         columns.len() - 2
     };
-    print_table(session, disks, &columns[..column_count]);
+    print_and_set_result(session, disks, &columns[..column_count]);
     Ok(())
 }
 
@@ -165,11 +168,11 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
                 .all(|(_, replica)| replica.replica_id != *id)
         })
         .count();
-    let replica_json = |(id, role): (u64, &str)| {
+    let replica_to_json = |(replica_id, role): (u64, &str)| {
         let response = status
             .replicas
             .iter()
-            .find(|(_, replica)| replica.replica_id == id);
+            .find(|(_, replica)| replica.replica_id == replica_id);
         // `status.unreachable_addresses` does not say which replica has which address. So an
         // address can be matched only if exactly one replica and exactly one address did not
         // respond.
@@ -179,10 +182,10 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .filter(|_| (unresponsive_count, status.unreachable_addresses.len()) == (1, 1));
         let address = response.map(|(address, _)| address).or(unreachable_address);
         json!({
-            "id": id, "address": address.map(ToString::to_string), "role": role,
+            "id": replica_id, "address": address.map(ToString::to_string), "role": role,
             "state": if response.is_some() { "up" } else { "DOWN" },
-            "groups": status.group_statuses().filter(|group| group.voters.contains(&id)).count(),
-            "leads": status.group_statuses().filter(|group| status.leader(group.group) == Some(id)).count(),
+            "groups": status.group_statuses().filter(|group| group.voters.contains(&replica_id)).count(),
+            "leads": status.group_statuses().filter(|group| status.leader_id(group.group) == Some(replica_id)).count(),
         })
     };
     let columns = [
@@ -193,9 +196,9 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
         ("groups", "groups"),
         ("leads", "leads"),
     ];
-    print_table(
+    print_and_set_result(
         session,
-        replica_roles.into_iter().map(replica_json).collect(),
+        replica_roles.into_iter().map(replica_to_json).collect(),
         &columns,
     );
     for address in &status.unreachable_addresses {

@@ -69,9 +69,9 @@ pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Resu
         );
     }
 
-    if let Some(id) = &arguments.id {
+    if let Some(key_id_or_arn) = &arguments.id {
         usages.retain(|usage| {
-            usage.key.as_deref().map(key_id_from_name) == Some(key_id_from_name(id))
+            usage.key.as_deref().map(key_id_from_name) == Some(key_id_from_name(key_id_or_arn))
         });
     }
     session.set_result(json!(usages));
@@ -110,13 +110,17 @@ async fn scan_bucket_key_usage(
             add_version_to_usage(&mut usage_by_key, &bucket.name, &entry);
             list_marker = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
-        if !page.is_truncated || list_marker.is_none() {
+        if !page.has_more || list_marker.is_none() {
             return Ok(usage_by_key);
         }
     }
 }
 
-fn add_version_to_usage(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry) {
+fn add_version_to_usage(
+    usage_by_key: &mut UsageByKey,
+    bucket_name: &BucketName,
+    entry: &VersionEntry,
+) {
     if entry.attributes.is_marker {
         return;
     }
@@ -129,7 +133,7 @@ fn add_version_to_usage(usage_by_key: &mut UsageByKey, bucket: &BucketName, entr
         },
     };
     let empty_usage = || KeyUsage {
-        bucket: bucket.to_string(),
+        bucket: bucket_name.to_string(),
         encryption: encryption_mode,
         key: key_id.clone(),
         ..KeyUsage::default()

@@ -266,10 +266,10 @@ async fn list_keys(session: &Session) -> Result<()> {
         "description",
     ];
     session.print_table(&header, &keyring.keys().map(format_row).collect::<Vec<_>>());
-    for id in keyring.unparsable_ids() {
+    for key_id in keyring.unparsable_ids() {
         outln!(
             session,
-            "  {id}: cannot read this key's record: it was written by a newer version of tenfour, or is damaged"
+            "  {key_id}: cannot read this key's record: it was written by a newer version of tenfour, or is damaged"
         );
     }
     if keyring.keys().next().is_none() {
@@ -340,7 +340,7 @@ async fn schedule_key_deletion(
     let config = session.metadata().await?.refresh_config().await?;
     let keyring = Keyring::from_config(&config);
     let key = keyring.find(key_id)?;
-    let buckets_with_default_key = buckets_using_key(&config, key_id);
+    let buckets_defaulting_to_key = buckets_using_key(&config, key_id);
     noteln!(
         session,
         "All versions of every object encrypted with the key {key_id} will become permanently \
@@ -353,11 +353,11 @@ async fn schedule_key_deletion(
             "This is the SSE-S3 key: it protects every encrypted object that was stored without naming a key."
         );
     }
-    if !buckets_with_default_key.is_empty() {
+    if !buckets_defaulting_to_key.is_empty() {
         noteln!(
             session,
             "These buckets use this key as their default: {}",
-            buckets_with_default_key.join(" ")
+            buckets_defaulting_to_key.join(" ")
         );
     }
     if key.versions.len() > 1 {

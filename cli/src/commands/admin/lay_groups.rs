@@ -64,7 +64,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         }
         sleep(POLL_INTERVAL.scaled()).await;
     }
-    let new_group_count = match requested_count {
+    let group_count_to_create = match requested_count {
         Some(group_count) => group_count,
         None => {
             let feature_level = metadata.refresh_level().await?.level;
@@ -73,7 +73,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
     };
     let create_result = metadata
         .cluster_command(ClusterCommand::BuildPlacementGroups {
-            count: Some(new_group_count),
+            count: Some(group_count_to_create),
         })
         .await?;
     let map = metadata.refresh_map().await?;
@@ -113,7 +113,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         feature_level,
     )
     .iter()
-    .for_each(|warning| session.notice(warning.as_str()));
+    .for_each(|warning| session.send_notice(warning.as_str()));
     Ok(())
 }
 
@@ -121,12 +121,12 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
 /// if `path` configures only a single process.
 fn read_configured_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
-    if !SharedConfig::is_shared(&table) {
+    if !SharedConfig::is_shared_file(&table) {
         return Ok(BTreeMap::new());
     }
     Ok(SharedConfig::from_table(table)?
-        .nodes()
-        .map(|(id, host)| (NodeId(id), host.to_owned()))
+        .node_ids_and_names()
+        .map(|(node_id, host)| (NodeId(node_id), host.to_owned()))
         .collect())
 }
 
@@ -136,7 +136,7 @@ fn find_unregistered_hosts(
 ) -> Vec<String> {
     let unregistered_nodes = configured_nodes
         .iter()
-        .filter(|(id, _)| !map.nodes.contains_key(id));
+        .filter(|(node_id, _)| !map.nodes.contains_key(node_id));
     unregistered_nodes.map(|(_, host)| host.clone()).collect()
 }
 

@@ -254,24 +254,24 @@ async fn back_up_metadata(session: &Session, fabric: Fabric) -> Result<()> {
 /// Verifies every shard of every stripe. Fails if any shard is missing or damaged.
 async fn verify_all_shards(session: &Session, fabric: Fabric) -> Result<()> {
     let WidthSummary {
-        stripes,
+        stripe_count,
         full_width_stripe_count: intact_stripe_count,
-        max_missing_shards: max_missing,
+        max_missing_shards,
     } = session
         .with_gateway(fabric, KeysConfig::default(), verify_all)
         .await?;
     outln!(
         session,
-        "{stripes} stripes; {intact_stripe_count} with all shards intact; the most degraded is missing \
-         {max_missing} shards"
+        "{stripe_count} stripes; {intact_stripe_count} with all shards intact; the most degraded is missing \
+         {max_missing_shards} shards"
     );
     session.set_result(
-        json!({ "stripes": stripes, "full_width_stripes": intact_stripe_count, "max_missing_shards": max_missing }),
+        json!({ "stripes": stripe_count, "full_width_stripes": intact_stripe_count, "max_missing_shards": max_missing_shards }),
     );
-    if intact_stripe_count < stripes {
+    if intact_stripe_count < stripe_count {
         bail!(
             "{} stripes have missing or damaged shards",
-            stripes - intact_stripe_count
+            stripe_count - intact_stripe_count
         );
     }
     Ok(())

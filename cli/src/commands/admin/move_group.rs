@@ -64,34 +64,34 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         .await?;
     }
     let status = metadata.status().await?;
-    let (Some(group), Some(source_replica), Some(destination_replica)) =
+    let (Some(group_number), Some(source_replica_id), Some(destination_replica_id)) =
         (arguments.group, arguments.from, arguments.to)
     else {
         print_groups(
             session,
             &status,
-            locations::fetch(&metadata).await?.as_ref(),
+            locations::fetch_group_locations(&metadata).await?.as_ref(),
         );
         return Ok(());
     };
-    let group = MetaGroupId(group);
-    validate_move(&status, group, source_replica, destination_replica)?;
+    let group = MetaGroupId(group_number);
+    validate_move(&status, group, source_replica_id, destination_replica_id)?;
     commit_cluster_command(
         &metadata,
         ClusterCommand::MoveGroup {
             group,
-            from: source_replica,
-            destination_replica,
+            source_replica: source_replica_id,
+            destination_replica: destination_replica_id,
         },
     )
     .await?;
     outln!(
         session,
-        "moving metadata group {} from replica {source_replica} to replica {destination_replica}",
+        "moving metadata group {} from replica {source_replica_id} to replica {destination_replica_id}",
         group.0
     );
     if arguments.wait {
-        wait_for_move(session, &metadata, group, destination_replica).await
+        wait_for_move(session, &metadata, group, destination_replica_id).await
     } else {
         Ok(())
     }
@@ -100,52 +100,56 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
 /// Rejects a move that could never finish.
 fn validate_move(
     status: &MetadataStatus,
-    group: MetaGroupId,
-    source_replica: u64,
-    destination_replica: u64,
+    group_id: MetaGroupId,
+    source_replica_id: u64,
+    destination_replica_id: u64,
 ) -> Result<()> {
-    if group.0 == 0 {
+    if group_id.0 == 0 {
         bail!("metadata group 0 runs on every replica and cannot be moved");
     }
     let group_status = status
-        .group_status(group)
-        .filter(|entry| !entry.voters.is_empty());
+        .group_status(group_id)
+        .filter(|group_status| !group_status.voters.is_empty());
     let group_status = group_status.with_context(|| {
         format!(
             "there is no metadata group {}; `tenfour admin move-group` lists the groups",
-            group.0
+            group_id.0
         )
     })?;
-    if !group_status.voters.contains(&source_replica) {
+    if !group_status.voters.contains(&source_replica_id) {
         bail!(
-            "replica {source_replica} does not host metadata group {}; its replicas are {}",
-            group.0,
+            "replica {source_replica_id} does not host metadata group {}; its replicas are {}",
+            group_id.0,
             format_replica_ids(&group_status.voters)
         );
     }
-    if group_status.voters.contains(&destination_replica) {
+    if group_status.voters.contains(&destination_replica_id) {
         bail!(
-            "replica {destination_replica} already hosts metadata group {}",
-            group.0
+            "replica {destination_replica_id} already hosts metadata group {}",
+            group_id.0
         );
     }
     let cluster_group_status = status
         .group_status(MetaGroupId(0))
         .context("no metadata replica reported the membership of metadata group 0")?;
-    if !cluster_group_status.voters.contains(&destination_replica)
-        && !cluster_group_status.learners.contains(&destination_replica)
+    if !cluster_group_status
+        .voters
+        .contains(&destination_replica_id)
+        && !cluster_group_status
+            .learners
+            .contains(&destination_replica_id)
     {
         bail!(
-            "there is no replica {destination_replica}; add it with `tenfour admin replica add \
+            "there is no replica {destination_replica_id}; add it with `tenfour admin replica add \
              --learner`, and it will host only the metadata groups that you move to it"
         );
     }
     if !status
         .replicas
         .iter()
-        .any(|(_, replica_status)| replica_status.replica_id == destination_replica)
+        .any(|(_, replica_status)| replica_status.replica_id == destination_replica_id)
     {
-        bail!("replica {destination_replica} is not responding; start it first");
+        bail!("replica {destination_replica_id} is not responding; start it first");
     }
     Ok(())
 }
@@ -161,18 +165,18 @@ fn format_replica_ids(replica_ids: &[u64]) -> String {
 
 fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&GroupLocations>) {
     let format_row = |group_status: &tenfour_metadata_client::GroupStatus| {
-        let leader = status
-            .leader(group_status.group)
-            .map_or("NONE".to_owned(), |leader| leader.to_string());
+        let leader_text = status
+            .leader_id(group_status.group)
+            .map_or("NONE".to_owned(), |leader_id| leader_id.to_string());
         vec![
             group_status.group.0.to_string(),
-            leader,
+            leader_text,
             format_replica_ids(&group_status.voters),
             format_replica_ids(&group_status.learners),
         ]
     };
     let groups_json = status.group_statuses().map(|group| {
-        json!({ "group": group.group.0, "leader": status.leader(group.group), "voters": group.voters, "learners": group.learners })
+        json!({ "group": group.group.0, "leader": status.leader_id(group.group), "voters": group.voters, "learners": group.learners })
     });
     session.set_result(json!({
         "groups": groups_json.collect::<Vec<_>>(), "move": locations::as_json(locations),
@@ -195,24 +199,26 @@ fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&G
     }
     to_text(locations)
         .iter()
-        .for_each(|moves| outln!(session, "{moves}"));
+        .for_each(|move_status_text| outln!(session, "{move_status_text}"));
 }
 
-/// Waits until no move is in progress. Fails if the group did not end up on `destination_replica`.
+/// Waits until no move is in progress. Fails if the group did not end up on `destination_replica_id`.
 async fn wait_for_move(
     session: &Session,
     metadata: &Metadata,
-    group: MetaGroupId,
-    destination_replica: u64,
+    group_id: MetaGroupId,
+    destination_replica_id: u64,
 ) -> Result<()> {
     loop {
-        let locations = locations::fetch(metadata).await?.unwrap_or_default();
+        let locations = locations::fetch_group_locations(metadata)
+            .await?
+            .unwrap_or_default();
         if locations.current_move.is_none() {
-            ensure_group_moved(&locations, group, destination_replica)?;
+            ensure_group_moved(&locations, group_id, destination_replica_id)?;
             outln!(
                 session,
-                "metadata group {} has moved to replica {destination_replica}",
-                group.0
+                "metadata group {} has moved to replica {destination_replica_id}",
+                group_id.0
             );
             return Ok(());
         }
@@ -220,62 +226,62 @@ async fn wait_for_move(
     }
 }
 
-/// Fails if the move ended without placing the group on `destination_replica`.
+/// Fails if the move ended without placing the group on `destination_replica_id`.
 fn ensure_group_moved(
     locations: &GroupLocations,
-    group: MetaGroupId,
-    destination_replica: u64,
+    group_id: MetaGroupId,
+    destination_replica_id: u64,
 ) -> Result<()> {
-    if !locations.may_host(group, destination_replica) {
+    if !locations.may_host(group_id, destination_replica_id) {
         bail!(
-            "metadata group {} was not moved to replica {destination_replica}: the move was \
+            "metadata group {} was not moved to replica {destination_replica_id}: the move was \
              cancelled, or was rejected repeatedly for ten minutes; see the log of the replica \
              that leads metadata group 0",
-            group.0
+            group_id.0
         );
     }
     Ok(())
 }
 
-/// Moves the groups off `source_replica`, one at a time. Each group goes to the responding replica
+/// Moves the groups off `source_replica_id`, one at a time. Each group goes to the responding replica
 /// that hosts the fewest groups. A group is not moved if all other responding replicas already host
 /// it.
 pub(super) async fn move_all_groups_off(
     session: &Session,
     metadata: &Metadata,
-    source_replica: u64,
+    source_replica_id: u64,
 ) -> Result<()> {
     loop {
         let status = metadata.status().await?;
-        let Some((group, destination_replica)) = next_move(&status, source_replica) else {
+        let Some((group, destination_replica_id)) = next_move(&status, source_replica_id) else {
             return Ok(());
         };
         commit_cluster_command(
             metadata,
             ClusterCommand::MoveGroup {
                 group,
-                from: source_replica,
-                destination_replica,
+                source_replica: source_replica_id,
+                destination_replica: destination_replica_id,
             },
         )
         .await?;
         outln!(
             session,
-            "moving metadata group {} from replica {source_replica} to replica {destination_replica}",
+            "moving metadata group {} from replica {source_replica_id} to replica {destination_replica_id}",
             group.0
         );
-        wait_for_move(session, metadata, group, destination_replica).await?;
+        wait_for_move(session, metadata, group, destination_replica_id).await?;
     }
 }
 
-/// Returns the next group to move off `source_replica`, and the replica to move it to.
-fn next_move(status: &MetadataStatus, source_replica: u64) -> Option<(MetaGroupId, u64)> {
-    let groups: Vec<_> = status
+/// Returns the next group to move off `source_replica_id`, and the replica to move it to.
+fn next_move(status: &MetadataStatus, source_replica_id: u64) -> Option<(MetaGroupId, u64)> {
+    let movable_groups: Vec<_> = status
         .group_statuses()
         .filter(|group_status| group_status.group.0 > 0)
         .collect();
     let count_hosted_groups = |replica_id: u64| {
-        groups
+        movable_groups
             .iter()
             .filter(|group_status| group_status.voters.contains(&replica_id))
             .count()
@@ -285,11 +291,11 @@ fn next_move(status: &MetadataStatus, source_replica: u64) -> Option<(MetaGroupI
         .iter()
         .map(|(_, replica_status)| replica_status.replica_id)
         .collect();
-    candidate_replica_ids.retain(|candidate| *candidate != source_replica);
+    candidate_replica_ids.retain(|candidate| *candidate != source_replica_id);
     candidate_replica_ids.sort_by_key(|candidate| (count_hosted_groups(*candidate), *candidate));
-    groups
+    movable_groups
         .iter()
-        .filter(|group_status| group_status.voters.contains(&source_replica))
+        .filter(|group_status| group_status.voters.contains(&source_replica_id))
         .find_map(|group_status| {
             Some((
                 group_status.group,
@@ -307,12 +313,12 @@ mod tests {
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
     fn status_with_voters(voters_by_group: &[&[u64]]) -> MetadataStatus {
-        let group_status = |(group, voters): (u16, &&[u64])| GroupStatus {
-            group: MetaGroupId(group),
+        let group_status = |(group_number, voters): (u16, &&[u64])| GroupStatus {
+            group: MetaGroupId(group_number),
             leader_id: Some(1),
             term: 1,
             voters: voters.to_vec(),
-            learners: if group == 0 {
+            learners: if group_number == 0 {
                 vec![4, 5, 9]
             } else {
                 Vec::new()
@@ -322,11 +328,11 @@ mod tests {
             purged_index: 0,
         };
         let groups: Vec<_> = (0..).zip(voters_by_group).map(group_status).collect();
-        let replica_status = |replica| {
+        let replica_status = |replica_id| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
-                    replica_id: replica,
+                    replica_id,
                     groups: groups.clone(),
                 },
             )
@@ -361,7 +367,7 @@ mod tests {
     #[test]
     fn cancelled_move_is_an_error() {
         let location = GroupLocation {
-            replicas: [1, 2, 3].into(),
+            voter_ids: [1, 2, 3].into(),
             membership_index: 7,
         };
         let groups = [(MetaGroupId(1), location)].into();
@@ -382,12 +388,12 @@ mod tests {
     #[test]
     fn impossible_moves_are_rejected() {
         let status = status_with_voters(&[&[1, 2, 3], &[1, 2, 3]]);
-        let error_for = |group, source_replica, destination_replica| {
+        let error_for = |group_number, source_replica_id, destination_replica_id| {
             validate_move(
                 &status,
-                MetaGroupId(group),
-                source_replica,
-                destination_replica,
+                MetaGroupId(group_number),
+                source_replica_id,
+                destination_replica_id,
             )
             .unwrap_err()
             .to_string()

@@ -42,9 +42,9 @@ pub struct QuotaSubject {
 
 /// A limit given on the command line. The value `none` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Limit<T>(Option<T>);
+pub struct QuotaLimit<T>(Option<T>);
 
-impl<T: FromStr> FromStr for Limit<T> {
+impl<T: FromStr> FromStr for QuotaLimit<T> {
     type Err = T::Err;
     fn from_str(text: &str) -> Result<Self, T::Err> {
         if text == "none" {
@@ -66,13 +66,13 @@ pub enum QuotaCommand {
         subject: QuotaSubject,
         /// Maximum total size of the objects, such as 10TiB, or `none` for no limit.
         #[arg(long, value_name = "SIZE")]
-        bytes: Option<Limit<ByteSize>>,
+        bytes: Option<QuotaLimit<ByteSize>>,
         /// Maximum number of objects, counting all versions.
         #[arg(long, value_name = "N")]
-        objects: Option<Limit<u64>>,
+        objects: Option<QuotaLimit<u64>>,
         /// Maximum number of buckets that a user may own.
         #[arg(long, value_name = "N", conflicts_with = "bucket")]
-        buckets: Option<Limit<u64>>,
+        buckets: Option<QuotaLimit<u64>>,
     },
     /// Remove all limits from a bucket or a user.
     Remove {
@@ -109,8 +109,9 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
             );
             let metadata = session.metadata().await?;
             let apply_limits = |current_quota: Quota| Quota {
-                bytes: bytes.map_or(current_quota.bytes, |limit| limit.0.map(|size| size.0)),
-                objects: objects.map_or(current_quota.objects, |limit| limit.0),
+                max_bytes: bytes
+                    .map_or(current_quota.max_bytes, |limit| limit.0.map(|size| size.0)),
+                max_objects: objects.map_or(current_quota.max_objects, |limit| limit.0),
                 max_buckets: buckets.map_or(current_quota.max_buckets, |limit| limit.0),
             };
             change_quota(&metadata, &subject, apply_limits).await?;
@@ -130,7 +131,7 @@ async fn change_quota(
     update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     match (&subject.bucket, &subject.user) {
-        (Some(bucket), _) => change_bucket_quota(metadata, bucket, update_quota).await,
+        (Some(bucket_name), _) => change_bucket_quota(metadata, bucket_name, update_quota).await,
         (None, Some(user_name_or_key)) => {
             change_user_quota(metadata, user_name_or_key, update_quota).await
         }
@@ -143,29 +144,23 @@ async fn change_quota(
 /// received its share.
 async fn change_bucket_quota(
     metadata: &Metadata,
-    name: &BucketName,
+    bucket_name: &BucketName,
     update_quota: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let bucket_id = find_bucket(&config, name)?.id;
-    let quota = update_quota(Quota::from_settings(&config.bucket_settings(bucket_id)));
+    let bucket = find_bucket(&config, bucket_name)?.id;
+    let quota = update_quota(Quota::from_settings(&config.bucket_settings(bucket)));
     if !quota.is_unlimited() {
-        fetch_usage(metadata, &config, Some(name)).await?;
+        fetch_usage(metadata, &config, Some(bucket_name)).await?;
     }
     let quota_document = (!quota.is_unlimited()).then(|| quota.to_string());
     let change = BucketChange::Document {
         name: Quota::BUCKET_DOCUMENT_NAME.to_owned(),
         text: quota_document,
     };
-    super::commit_cluster_command(
-        metadata,
-        ClusterCommand::ChangeBucket {
-            bucket: bucket_id,
-            change,
-        },
-    )
-    .await?;
-    let allocation_result = metadata.allocate_quota(bucket_id, quota, None).await;
+    super::commit_cluster_command(metadata, ClusterCommand::ChangeBucket { bucket, change })
+        .await?;
+    let allocation_result = metadata.allocate_quota(bucket, quota, None).await;
     match allocation_result.context(
         "the quota is set, but some metadata groups do not enforce it yet; run the command again \
          to apply it to all of them",
@@ -192,7 +187,7 @@ async fn change_user_quota(
             .map(|text| Quota::parse(text))
             .unwrap_or_default();
         let quota = update_quota(current_quota);
-        if quota.bytes.is_some() || quota.objects.is_some() {
+        if quota.max_bytes.is_some() || quota.max_objects.is_some() {
             fetch_usage(metadata, &config, None).await?;
         }
         if quota == current_quota {
@@ -202,9 +197,9 @@ async fn change_user_quota(
             document_name,
             (!quota.is_unlimited()).then(|| quota.to_string()),
         )];
-        let revision = config.identities.revision;
+        let expected_revision = config.identities.revision;
         let change = IdentityChange {
-            expected_revision: revision,
+            expected_revision,
             documents,
             ..IdentityChange::default()
         };
@@ -248,16 +243,16 @@ fn find_bucket<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> 
 const USAGE_NOT_COUNTED_MESSAGE: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
      minutes";
 
-/// Returns the usage of all buckets, or only of `bucket`. Waits up to `USAGE_COUNT_TIMEOUT` for the
+/// Returns the usage of all buckets, or only of `bucket_name`. Waits up to `USAGE_COUNT_TIMEOUT` for the
 /// initial usage count to finish.
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,
-    bucket: Option<&BucketName>,
+    bucket_name: Option<&BucketName>,
 ) -> Result<Vec<BucketUsageReport>> {
     let deadline = Instant::now() + USAGE_COUNT_TIMEOUT.scaled();
     loop {
-        if let Some(reports) = usage::fetch(metadata, config, bucket).await? {
+        if let Some(reports) = usage::fetch_reports(metadata, config, bucket_name).await? {
             return Ok(reports);
         }
         ensure!(Instant::now() < deadline, USAGE_NOT_COUNTED_MESSAGE);
@@ -273,16 +268,19 @@ fn format_usage_with_limit(usage_text: String, limit_text: Option<String>) -> St
 }
 
 fn usage_json((kind, name): (&str, &str), usage: Usage, quota: Quota) -> Value {
-    json!({ kind: name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.objects, "quota_bytes": quota.bytes })
+    json!({ kind: name, "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.max_objects, "quota_bytes": quota.max_bytes })
 }
 
-fn quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
+fn format_quota_row(name: String, usage: Usage, quota: Quota) -> Vec<String> {
     let format_size = |bytes| ByteSize(bytes).to_string();
     let format_count = |number: u64| number.to_string();
     vec![
         name,
-        format_usage_with_limit(format_size(usage.bytes), quota.bytes.map(format_size)),
-        format_usage_with_limit(format_count(usage.objects), quota.objects.map(format_count)),
+        format_usage_with_limit(format_size(usage.bytes), quota.max_bytes.map(format_size)),
+        format_usage_with_limit(
+            format_count(usage.objects),
+            quota.max_objects.map(format_count),
+        ),
     ]
 }
 
@@ -297,9 +295,9 @@ async fn print_quotas(
         .and_then(|subject| subject.user.as_deref())
         .map(|user_name_or_key| resolve_owner_id(&config, user_name_or_key))
         .transpose()?;
-    let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
+    let is_selected = |bucket_name: Option<&BucketName>, owner_id: Option<&str>| {
         subject.is_none_or(|subject| {
-            subject.bucket.as_ref() == bucket && selected_owner_id.as_deref() == user
+            subject.bucket.as_ref() == bucket_name && selected_owner_id.as_deref() == owner_id
         })
     };
     let (mut rows, mut json_rows) = (Vec::new(), Vec::new());
@@ -319,7 +317,7 @@ async fn print_quotas(
             ));
             rows.push(
                 [
-                    quota_row(format!("bucket {}", bucket.name), *bucket_usage, *quota),
+                    format_quota_row(format!("bucket {}", bucket.name), *bucket_usage, *quota),
                     vec!["-".to_owned()],
                 ]
                 .concat(),
@@ -333,20 +331,19 @@ async fn print_quotas(
             .or_default()
             .push(report);
     });
-    for (quota_owner, quota) in
+    for (owner_id, quota) in
         Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
     {
-        let owned_buckets = reports_by_owner.remove(quota_owner).unwrap_or_default();
+        let owned_buckets = reports_by_owner.remove(owner_id).unwrap_or_default();
         let owner_usage = owned_buckets.iter().fold(Usage::default(), |sum, report| {
             sum.saturating_add(report.usage)
         });
         let user_name = config
             .users
-            .get(quota_owner)
-            .map_or(quota_owner, |user| &user.display_name);
+            .get(owner_id)
+            .map_or(owner_id, |user| &user.display_name);
         let mut user_json = usage_json(("user", user_name), owner_usage, quota);
-        (user_json["owner"], user_json["buckets"]) =
-            (json!(quota_owner), json!(owned_buckets.len()));
+        (user_json["owner"], user_json["buckets"]) = (json!(owner_id), json!(owned_buckets.len()));
         user_json["quota_buckets"] = json!(quota.max_buckets);
         json_rows.push(user_json);
         let bucket_count_cell = format_usage_with_limit(
@@ -355,7 +352,7 @@ async fn print_quotas(
         );
         rows.push(
             [
-                quota_row(format!("user {quota_owner}"), owner_usage, quota),
+                format_quota_row(format!("user {owner_id}"), owner_usage, quota),
                 vec![bucket_count_cell],
             ]
             .concat(),
@@ -393,13 +390,13 @@ pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> 
             bucket.name.to_string(),
             bucket_usage.objects.to_string(),
             format_size(bucket_usage.bytes),
-            format_limit(quota.objects.map(|objects| objects.to_string())),
-            format_limit(quota.bytes.map(format_size)),
+            format_limit(quota.max_objects.map(|objects| objects.to_string())),
+            format_limit(quota.max_bytes.map(format_size)),
             bucket.owner,
         ]
     };
     let usage_reports = fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?;
-    let report_json = |report: &BucketUsageReport| {
+    let report_to_json = |report: &BucketUsageReport| {
         let mut bucket_json = usage_json(
             ("bucket", report.bucket.name.as_str()),
             report.usage,
@@ -408,7 +405,7 @@ pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> 
         bucket_json["owner"] = json!(report.bucket.owner);
         bucket_json
     };
-    session.set_result(usage_reports.iter().map(report_json).collect());
+    session.set_result(usage_reports.iter().map(report_to_json).collect());
     let rows: Vec<_> = usage_reports.into_iter().map(format_row).collect();
     session.print_table(
         &[
@@ -430,9 +427,9 @@ mod tests {
 
     #[test]
     fn limit_parses_number_or_none() {
-        assert_eq!("10TiB".parse(), Ok(Limit(Some(ByteSize(10 << 40)))));
-        assert_eq!("none".parse(), Ok(Limit::<ByteSize>(None)));
-        assert_eq!("5".parse(), Ok(Limit(Some(5u64))));
-        assert!("much".parse::<Limit<u64>>().is_err());
+        assert_eq!("10TiB".parse(), Ok(QuotaLimit(Some(ByteSize(10 << 40)))));
+        assert_eq!("none".parse(), Ok(QuotaLimit::<ByteSize>(None)));
+        assert_eq!("5".parse(), Ok(QuotaLimit(Some(5u64))));
+        assert!("much".parse::<QuotaLimit<u64>>().is_err());
     }
 }

@@ -9,19 +9,21 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
-/// Applies the given rate limits, if any, and prints the limits now in effect. `max_slots` limits
+/// Applies the given rate limits, if any, and prints the limits now in effect. `max_moving_slots` limits
 /// how many slots move at once. A slot holds one shard of every stripe in a placement group.
 pub(super) async fn set_and_show_limits(
     session: &Session,
-    max_slots: Option<u32>,
-    bytes_per_second: Option<u64>,
+    max_moving_slots: Option<u32>,
+    max_bytes_per_second: Option<u64>,
     reset_to_defaults: bool,
 ) -> Result<()> {
     let metadata = &session.metadata().await?;
     let ClusterResponse::Rebalancing(rebalancing) =
         metadata.cluster_query(ClusterQuery::Rebalancing).await?
     else {
-        bail!("failed to read the rebalancing limits: unexpected response type from the metadata service");
+        bail!(
+            "failed to read the rebalancing limits: unexpected response type from the metadata service"
+        );
     };
     let base_limits = if reset_to_defaults {
         RebalanceRate::default()
@@ -29,8 +31,8 @@ pub(super) async fn set_and_show_limits(
         rebalancing.limits
     };
     let new_limits = RebalanceRate {
-        max_moving_slots: max_slots.or(base_limits.max_moving_slots),
-        max_bytes_per_second: bytes_per_second.or(base_limits.max_bytes_per_second),
+        max_moving_slots: max_moving_slots.or(base_limits.max_moving_slots),
+        max_bytes_per_second: max_bytes_per_second.or(base_limits.max_bytes_per_second),
     };
     if new_limits != rebalancing.limits {
         commit_cluster_command(
@@ -45,14 +47,17 @@ pub(super) async fn set_and_show_limits(
         slots => {
             format!(
                 "{} slots at once",
-                slots.map_or_else(|| map.max_concurrent_moves(), |slots| slots as usize)
+                slots.map_or_else(
+                    || map.default_max_concurrent_moves(),
+                    |slots| slots as usize
+                )
             )
         }
     };
     let bandwidth_text = match new_limits.max_bytes_per_second {
         None => "each node is limited by its `rebalance_bandwidth`".to_owned(),
         Some(0) => "no bandwidth limit".to_owned(),
-        Some(bytes) => format!("each node reads {}/s", ByteSize(bytes)),
+        Some(bytes_per_second) => format!("each node reads {}/s", ByteSize(bytes_per_second)),
     };
     let remaining_moves = RemainingMoves::fetch(metadata, &map).await?;
     outln!(

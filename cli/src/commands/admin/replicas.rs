@@ -48,7 +48,7 @@ pub enum ReplicaCommand {
 pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()> {
     let metadata = session.metadata().await?;
     let status = metadata.status().await?;
-    let voters = cluster_group_voters(&status)?;
+    let voter_ids = group_0_voter_ids(&status)?;
     match command {
         ReplicaCommand::List => super::inventory::list_replicas(session).await?,
         ReplicaCommand::Add {
@@ -60,7 +60,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| unreachable_replica_message(&address))?;
-            if voters.contains(&new_replica_id) {
+            if voter_ids.contains(&new_replica_id) {
                 bail!("replica {new_replica_id} at {address} is already a voter");
             }
             metadata
@@ -97,21 +97,22 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             // The old replica may be a learner, as it is after a restore until it has rejoined. It
             // may also be gone already, if this is a rerun of an interrupted replacement. In that
             // case the new replica is a voter.
-            if !is_member(&status, old_replica_id) && !voters.contains(&new_replica_id) {
-                bail!("{}", unknown_replica_message(old_replica_id, &voters));
+            if !is_member(&status, old_replica_id) && !voter_ids.contains(&new_replica_id) {
+                bail!("{}", unknown_replica_message(old_replica_id, &voter_ids));
             }
-            let remaining_voters = voters
+            let remaining_voter_ids = voter_ids
                 .iter()
                 .copied()
                 .filter(|voter| *voter != old_replica_id);
-            let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica_id]).collect();
+            let new_voter_ids: BTreeSet<u64> =
+                remaining_voter_ids.chain([new_replica_id]).collect();
             // If the new replica is already a voter, the replacement only removes a voter. Reject
             // that if it would lower fault tolerance. Voter counts are the wrong test: an
             // interrupted replacement leaves both replicas voting, so a valid rerun lowers the
             // count.
             if new_replica_id == old_replica_id
-                || tolerated_failures_for_voter_count(new_voters.len())
-                    < tolerated_failures_for_voter_count(voters.len())
+                || tolerated_failures_for_voter_count(new_voter_ids.len())
+                    < tolerated_failures_for_voter_count(voter_ids.len())
             {
                 bail!(
                     "replica {new_replica_id} at {address} is already a voter; give the address of a new \
@@ -132,7 +133,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
         }
         ReplicaCommand::Remove { replica, force, .. } => {
             if !is_member(&status, replica) {
-                bail!("{}", unknown_replica_message(replica, &voters));
+                bail!("{}", unknown_replica_message(replica, &voter_ids));
             }
             check_no_other_learner(&metadata, &status, replica)?;
             let status = match metadata.group_locations().await? {
@@ -193,11 +194,11 @@ async fn add_learner(
 
 async fn change_voters(
     metadata: &Metadata,
-    added_voter: Option<u64>,
-    removed_voter: Option<u64>,
+    added_voter_id: Option<u64>,
+    removed_voter_id: Option<u64>,
 ) -> Result<()> {
     metadata
-        .change_voters(added_voter, removed_voter)
+        .change_voters(added_voter_id, removed_voter_id)
         .await
         .map_err(|error| with_retry_hint(&error))
 }
@@ -227,11 +228,11 @@ fn unknown_replica_message(replica_id: u64, voter_ids: &BTreeSet<u64>) -> String
 }
 
 /// Returns the voters of group 0. Every membership change is applied to that group first.
-fn cluster_group_voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
-    let group = status
+fn group_0_voter_ids(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
+    let group_status = status
         .group_status(MetaGroupId(0))
         .context("no metadata replica reported the voters of metadata group 0")?;
-    Ok(group.voters.iter().copied().collect())
+    Ok(group_status.voters.iter().copied().collect())
 }
 
 /// Whether the replica is a voter or learner in any group. After an interrupted change, it may be a
@@ -256,9 +257,9 @@ fn check_no_other_learner(
     let mut learners = status.group_statuses().flat_map(|group| &group.learners);
     match learners.find(|learner| **learner != replica_id) {
         None => Ok(()),
-        Some(learner) => bail!(
-            "replica {learner} is still joining; wait until `tenfour status` shows it as a voter, or remove \
-             it with `tenfour admin replica remove {learner}`"
+        Some(learner_id) => bail!(
+            "replica {learner_id} is still joining; wait until `tenfour status` shows it as a voter, or remove \
+             it with `tenfour admin replica remove {learner_id}`"
         ),
     }
 }
@@ -287,28 +288,28 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn metadata_status(responding_replicas: &[u64], voters: &[u64]) -> MetadataStatus {
-        let group = GroupStatus {
+    fn metadata_status(responding_replica_ids: &[u64], voter_ids: &[u64]) -> MetadataStatus {
+        let group_status = GroupStatus {
             group: MetaGroupId(0),
-            leader_id: responding_replicas.first().copied(),
+            leader_id: responding_replica_ids.first().copied(),
             term: 1,
-            voters: voters.to_vec(),
+            voters: voter_ids.to_vec(),
             learners: Vec::new(),
             last_log_index: 9,
             applied_index: 9,
             purged_index: 0,
         };
-        let build_replica_status = |replica: &u64| {
+        let build_replica_status = |replica_id: &u64| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
-                    replica_id: *replica,
-                    groups: vec![group.clone()],
+                    replica_id: *replica_id,
+                    groups: vec![group_status.clone()],
                 },
             )
         };
         MetadataStatus {
-            replicas: responding_replicas
+            replicas: responding_replica_ids
                 .iter()
                 .map(build_replica_status)
                 .collect(),

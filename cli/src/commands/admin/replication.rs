@@ -87,18 +87,18 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
 
 fn find_replication_config(
     config: &Config,
-    name: &BucketName,
+    bucket_name: &BucketName,
 ) -> Result<(BucketId, Arc<ReplicationConfig>)> {
-    let bucket = config.buckets.get(name);
-    let bucket = bucket.with_context(|| format!("bucket {name} does not exist"))?;
+    let bucket = config.buckets.get(bucket_name);
+    let bucket = bucket.with_context(|| format!("bucket {bucket_name} does not exist"))?;
     let replication_config =
         ReplicationConfig::from_settings(&config.bucket_settings(bucket.id))
-            .with_context(|| format!("bucket {name} has no replication configuration"))?;
+            .with_context(|| format!("bucket {bucket_name} has no replication configuration"))?;
     Ok((bucket.id, replication_config))
 }
 
 async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
-    let queue_states = replication::fetch(metadata).await?;
+    let queue_states = replication::fetch_by_bucket(metadata).await?;
     let (config, mut buckets_json) = (metadata.config(), Vec::new());
     for (bucket_name, queue_state) in queue_states {
         // The bucket's replication configuration may have been deleted since the queues were read.
@@ -137,8 +137,8 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
 struct FailedTaskPager<'a> {
     metadata: &'a Metadata,
     bucket_id: BucketId,
-    remaining_groups: Vec<MetaGroupId>,
-    cursor: Option<Vec<u8>>,
+    remaining_group_ids: Vec<MetaGroupId>,
+    cursor_in_group: Option<Vec<u8>>,
 }
 
 impl<'a> FailedTaskPager<'a> {
@@ -146,22 +146,27 @@ impl<'a> FailedTaskPager<'a> {
         Self {
             metadata,
             bucket_id,
-            remaining_groups: metadata.index_groups(),
-            cursor: None,
+            remaining_group_ids: metadata.index_groups(),
+            cursor_in_group: None,
         }
     }
 
     async fn next_page(&mut self) -> Result<Option<Vec<Task>>> {
-        let Some(&group) = self.remaining_groups.last() else {
+        let Some(&group_id) = self.remaining_group_ids.last() else {
             return Ok(None);
         };
         let (page, _) = self
             .metadata
-            .replication_tasks(group, self.bucket_id, TaskState::Failed, self.cursor.take())
+            .replication_tasks(
+                group_id,
+                self.bucket_id,
+                TaskState::Failed,
+                self.cursor_in_group.take(),
+            )
             .await?;
-        self.cursor = page.next;
-        if self.cursor.is_none() {
-            self.remaining_groups.pop();
+        self.cursor_in_group = page.next_cursor;
+        if self.cursor_in_group.is_none() {
+            self.remaining_group_ids.pop();
         }
         Ok(Some(page.tasks.into_iter().map(|view| view.task).collect()))
     }
@@ -173,9 +178,9 @@ async fn list_failures(
     bucket_id: BucketId,
     limit: usize,
 ) -> Result<()> {
-    let (mut tasks, mut pages) = (Vec::new(), FailedTaskPager::new(metadata, bucket_id));
+    let (mut tasks, mut pager) = (Vec::new(), FailedTaskPager::new(metadata, bucket_id));
     while tasks.len() <= limit
-        && let Some(page) = pages.next_page().await?
+        && let Some(page) = pager.next_page().await?
     {
         tasks.extend(page);
     }
@@ -183,10 +188,10 @@ async fn list_failures(
     tasks.sort_by(|a, b| (&a.key, a.version).cmp(&(&b.key, b.version)));
     tasks.truncate(limit);
     for task in &tasks {
-        let (key, version, size) = (&task.key, task.version, ByteSize(task.size));
+        let (key, version_id, size) = (&task.key, task.version, ByteSize(task.size));
         outln!(
             session,
-            "{key:?} (version {version}, {size}): {}",
+            "{key:?} (version {version_id}, {size}): {}",
             task.error
         );
     }
@@ -205,23 +210,28 @@ async fn list_failures(
             "since": iso_date(task.pending_since_ms), "error": task.error,
         })
     };
-    let failures: Vec<_> = tasks.iter().map(to_json).collect();
-    session.set_result(json!({ "failures": failures, "truncated": is_truncated }));
+    let failures_json: Vec<_> = tasks.iter().map(to_json).collect();
+    session.set_result(json!({ "failures": failures_json, "truncated": is_truncated }));
     Ok(())
 }
 
 /// Requeues every version that failed to replicate, and returns how many there were.
 async fn retry_failed_versions(metadata: &Metadata, bucket_id: BucketId) -> Result<u64> {
-    let (mut queued_count, mut pages) = (0, FailedTaskPager::new(metadata, bucket_id));
-    while let Some(tasks) = pages.next_page().await? {
+    let (mut queued_count, mut pager) = (0, FailedTaskPager::new(metadata, bucket_id));
+    while let Some(tasks) = pager.next_page().await? {
         let retries = tasks.into_iter().map(|Task { key, version, .. }| {
-            let group = metadata.group_of(bucket_id, &key);
+            let group_id = metadata.group_of(bucket_id, &key);
             let change = QueueChange::Task {
                 key,
                 version,
                 change: TaskChange::Retry,
             };
-            metadata.change_replication_queue(group, metadata.config().version, bucket_id, change)
+            metadata.change_replication_queue(
+                group_id,
+                metadata.config().version,
+                bucket_id,
+                change,
+            )
         });
         for reply in try_join_all(retries).await? {
             match reply {

@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ClusterSuccess, ScrubProgress};
 use tenfour_placement::NodeState;
 use tenfour_report::fetch_cluster_status;
-use tenfour_report::scrub::{bad_shards, sum};
+use tenfour_report::scrub::{bad_shards, total_progress};
 use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -27,7 +27,7 @@ const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// repairs to finish.
 pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     let metadata = session.metadata().await?;
-    let totals_before = sum(&fetch_cluster_status(&metadata).await?);
+    let totals_before = total_progress(&fetch_cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
         Ok(ClusterSuccess::ScrubRequestNumber(scrub_id)) => scrub_id,
         Ok(response) => {
@@ -86,21 +86,21 @@ async fn wait_for_scrub(
 ) -> Result<ScrubProgress> {
     loop {
         let status = fetch_cluster_status(metadata).await?;
-        let has_finished_scrub = |node: &NodeId| {
+        let has_finished_scrub = |node_id: &NodeId| {
             status
                 .scrub
-                .get(node)
+                .get(node_id)
                 .is_some_and(|progress| progress.completed_request >= scrub_id)
         };
-        let up_nodes = status
+        let up_node_ids = status
             .map
             .nodes
             .iter()
             .filter(|(_, node)| node.state == NodeState::Up)
             .map(|(id, _)| id);
         let (finished_nodes, pending_nodes): (Vec<NodeId>, Vec<NodeId>) =
-            up_nodes.copied().partition(has_finished_scrub);
-        let totals = sum(&status);
+            up_node_ids.copied().partition(has_finished_scrub);
+        let totals = total_progress(&status);
         if pending_nodes.is_empty() {
             return Ok(totals);
         }
@@ -124,7 +124,7 @@ async fn wait_for_repair(metadata: &Metadata, mut totals: ScrubProgress) -> Resu
     while totals.pending_rebuilds > 0 && last_decrease_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled()
     {
         sleep(POLL_INTERVAL).await;
-        let current_totals = sum(&fetch_cluster_status(metadata).await?);
+        let current_totals = total_progress(&fetch_cluster_status(metadata).await?);
         if current_totals.pending_rebuilds < totals.pending_rebuilds {
             last_decrease_at = Instant::now();
         }
@@ -143,8 +143,8 @@ fn down_node_ids(status: &ClusterStatus) -> Vec<String> {
 }
 
 fn describe_damage(totals_before: &ScrubProgress, totals_after: &ScrubProgress) -> String {
-    let counter_increase = |select_counter: fn(&ScrubProgress) -> u64| {
-        select_counter(totals_after).saturating_sub(select_counter(totals_before))
+    let counter_increase = |get_counter: fn(&ScrubProgress) -> u64| {
+        get_counter(totals_after).saturating_sub(get_counter(totals_before))
     };
     let (damaged_count, unreadable_count, missing_count) = (
         counter_increase(|totals| totals.damaged_shards),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitHistory, SplitStatus};
-use tenfour_report::splitting::{self, object_counts, to_text};
+use tenfour_report::splitting::{self, fetch_object_counts, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,17 +49,17 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         commit_cluster_command(
             &metadata,
             ClusterCommand::SetSplitThreshold {
-                objects: Some(max_objects),
+                max_objects: Some(max_objects),
             },
         )
         .await?;
     }
-    let (split_state, object_counts) = (
-        splitting::fetch(&metadata).await?,
-        object_counts(&metadata).await?,
+    let (split_status, object_counts) = (
+        splitting::fetch_split_status(&metadata).await?,
+        fetch_object_counts(&metadata).await?,
     );
     let Some(group) = arguments.group.map(MetaGroupId) else {
-        print_groups(session, &metadata, &split_state, &object_counts);
+        print_groups(session, &metadata, &split_status, &object_counts);
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
@@ -84,22 +84,24 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         );
         return Ok(());
     }
-    let new_group = match metadata
+    let child_group_id = match metadata
         .cluster_command(ClusterCommand::SplitGroup { group })
         .await?
     {
-        Ok(ClusterSuccess::ChildGroup(new_group)) => new_group,
-        Ok(_) => bail!("failed to start the metadata group split: unexpected response type from the metadata service"),
+        Ok(ClusterSuccess::ChildGroup(child_group_id)) => child_group_id,
+        Ok(_) => bail!(
+            "failed to start the metadata group split: unexpected response type from the metadata service"
+        ),
         Err(error) => bail!("failed to start the metadata group split: {error}"),
     };
     outln!(
         session,
         "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
         group.0,
-        new_group.0
+        child_group_id.0
     );
     if arguments.wait {
-        wait_for_split(session, &metadata, group, new_group).await
+        wait_for_split(session, &metadata, group, child_group_id).await
     } else {
         Ok(())
     }
@@ -108,59 +110,59 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
 fn print_groups(
     session: &Session,
     metadata: &Metadata,
-    split_state: &SplitStatus,
+    split_status: &SplitStatus,
     object_counts: &BTreeMap<MetaGroupId, u64>,
 ) {
     let config = metadata.config();
-    let count_key_slots = |group: &MetaGroupId| {
+    let count_key_slots = |group_id: &MetaGroupId| {
         config
             .key_slot_owners
             .iter()
-            .filter(|slot_owner| *slot_owner == group)
+            .filter(|slot_owner| *slot_owner == group_id)
             .count()
     };
-    let group_json = |group: &MetaGroupId| json!({ "group": group.0, "objects": object_counts.get(group), "key_slots": count_key_slots(group) });
-    let groups_json: Vec<_> = metadata.index_groups().iter().map(group_json).collect();
-    session.set_result(json!({ "groups": groups_json, "split_above": split_state.objects_max, "split": splitting::as_json(split_state) }));
-    let format_row = |group: &MetaGroupId| {
-        let slot_count = count_key_slots(group);
+    let group_to_json = |group_id: &MetaGroupId| json!({ "group": group_id.0, "objects": object_counts.get(group_id), "key_slots": count_key_slots(group_id) });
+    let groups_json: Vec<_> = metadata.index_groups().iter().map(group_to_json).collect();
+    session.set_result(json!({ "groups": groups_json, "split_above": split_status.objects_max, "split": splitting::as_json(split_status) }));
+    let format_row = |group_id: &MetaGroupId| {
+        let slot_count = count_key_slots(group_id);
         let object_count = object_counts
-            .get(group)
+            .get(group_id)
             .map_or("being counted".to_owned(), u64::to_string);
-        vec![group.0.to_string(), object_count, slot_count.to_string()]
+        vec![group_id.0.to_string(), object_count, slot_count.to_string()]
     };
     let rows: Vec<_> = metadata.index_groups().iter().map(format_row).collect();
     session.print_table(&["group", "objects", "key slots"], &rows);
-    match split_state.objects_max {
-        Some(limit) => outln!(
+    match split_status.objects_max {
+        Some(max_objects) => outln!(
             session,
-            "groups with more than {limit} objects are split automatically"
+            "groups with more than {max_objects} objects are split automatically"
         ),
         None => outln!(
             session,
             "groups are not split automatically; enable this with --above OBJECTS"
         ),
     }
-    to_text(split_state)
+    to_text(split_status)
         .iter()
-        .for_each(|split| outln!(session, "{split}"));
+        .for_each(|split_text| outln!(session, "{split_text}"));
 }
 
-/// Waits until the split of `parent` has ended. Fails if it was cancelled.
+/// Waits until the split of `parent_group_id` has ended. Fails if it was cancelled.
 async fn wait_for_split(
     session: &Session,
     metadata: &Metadata,
-    parent: MetaGroupId,
-    child: MetaGroupId,
+    parent_group_id: MetaGroupId,
+    child_group_id: MetaGroupId,
 ) -> Result<()> {
     let mut last_reported_progress = String::new();
     loop {
-        let mut splits = splitting::fetch(metadata).await?;
+        let mut split_status = splitting::fetch_split_status(metadata).await?;
         // Ignore a later split, which may have started since the last poll.
-        splits.current = splits
-            .current
-            .filter(|split| (split.parent, split.child) == (parent, child));
-        let Some(progress_text) = to_text(&splits) else {
+        split_status.current_split = split_status
+            .current_split
+            .filter(|split| (split.parent, split.child) == (parent_group_id, child_group_id));
+        let Some(progress_text) = to_text(&split_status) else {
             break;
         };
         if progress_text != last_reported_progress {
@@ -170,23 +172,23 @@ async fn wait_for_split(
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
     let config = metadata.refresh_config().await?;
-    ensure_not_cancelled(&config.split_history, parent, child)?;
+    ensure_not_cancelled(&config.split_history, parent_group_id, child_group_id)?;
     outln!(session, "the split is complete");
     Ok(())
 }
 
-/// Fails unless the history shows that a split of `parent` created `child`. Checking for the child
+/// Fails unless the history shows that a split of `parent_group_id` created `child_group_id`. Checking for the child
 /// alone is not enough. After a cancellation, the split of another group can reuse the child's
 /// number.
 fn ensure_not_cancelled(
     history: &SplitHistory,
-    parent: MetaGroupId,
-    child: MetaGroupId,
+    parent_group_id: MetaGroupId,
+    child_group_id: MetaGroupId,
 ) -> Result<()> {
-    if history.parents.get(&child) != Some(&parent) {
+    if history.parents.get(&child_group_id) != Some(&parent_group_id) {
         bail!(
             "the split was cancelled; metadata group {} keeps all its keys",
-            parent.0
+            parent_group_id.0
         );
     }
     Ok(())

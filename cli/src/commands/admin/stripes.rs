@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NODE_TOLERANCE_MAX;
-use tenfour_report::shapes::Shapes;
+use tenfour_report::shapes::ShapesInUse;
 
 /// Options of `tenfour admin stripes`.
 #[derive(clap::Args, Clone, Debug)]
@@ -30,7 +30,7 @@ pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
         .await?;
     }
     let map = metadata.refresh_map().await?;
-    let stripe_shapes = Shapes::fetch(&metadata, &map).await;
+    let stripe_shapes = ShapesInUse::fetch(&metadata, &map).await;
     session.print(stripe_shapes.to_text(&map));
     session.set_result(stripe_shapes.as_json(&map));
     match usize::from(map.target_node_tolerance) {

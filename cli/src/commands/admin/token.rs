@@ -5,7 +5,7 @@ use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 use std::time::Duration;
-use tenfour_daemon::joining::tokens::{self, ROLES, Token};
+use tenfour_daemon::joining::tokens::{self, HOST_ROLES, TokenRecord};
 use tenfour_daemon::joining::{DocumentUpdates, update_documents};
 use tenfour_metadata_client::JoinToken;
 use tenfour_ops::dates::iso_date;
@@ -26,7 +26,7 @@ pub enum TokenCommand {
         lifetime: Period,
         /// Roles that a machine may run after joining with the token. Only machines that run a
         /// gateway receive the master key for encrypted objects.
-        #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
+        #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = HOST_ROLES, default_values = HOST_ROLES)]
         roles: Vec<String>,
     },
     /// List the tokens that have not been revoked.
@@ -50,25 +50,23 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                 bail!("only root may create a join token; use root's own access key");
             }
             let (token, current_time_ms) = (
-                JoinToken::new(&cluster_config.cluster_key()?, rand::random()),
+                JoinToken::new(&cluster_config.read_cluster_key()?, rand::random()),
                 now_ms(),
             );
             let expires_at_ms = current_time_ms.saturating_add(lifetime.0.as_millis() as u64);
-            let stored_token_details = Token {
+            let new_stored_token = TokenRecord {
                 created_ms: current_time_ms,
                 until_ms: expires_at_ms,
                 roles,
             };
             update_documents(&metadata, |config| {
-                let expired_tokens = tokens::list(config)
+                let expired_tokens = tokens::list_records(config)
                     .into_iter()
                     .filter(|(_, stored_token)| stored_token.until_ms <= current_time_ms);
-                let removals = expired_tokens.map(|(id, _)| tokens::document_update(id, None));
-                removals
-                    .chain([tokens::document_update(
-                        token.id(),
-                        Some(&stored_token_details),
-                    )])
+                let expired_token_removals =
+                    expired_tokens.map(|(token_id, _)| tokens::document_update(token_id, None));
+                expired_token_removals
+                    .chain([tokens::document_update(token.id(), Some(&new_stored_token))])
                     .collect::<Result<DocumentUpdates>>()
             })
             .await?;
@@ -88,7 +86,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             );
         }
         TokenCommand::List => {
-            let format_row = |(id, token): (u64, Token)| {
+            let format_row = |(token_id, token): (u64, TokenRecord)| {
                 let expiry_text = match token.until_ms.checked_sub(now_ms()) {
                     Some(remaining_ms) if remaining_ms > 0 => {
                         format!("in {}", format_elapsed(remaining_ms / 1000))
@@ -97,15 +95,15 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                 };
                 let created_text = format!("{} ago", format_age_since(token.created_ms));
                 vec![
-                    format!("{id:016x}"),
+                    format!("{token_id:016x}"),
                     created_text,
                     expiry_text,
                     token.roles.join(" "),
                 ]
             };
-            let all_tokens = tokens::list(&*metadata.refresh_config().await?);
-            let token_json = |(id, token): (&u64, &Token)| json!({ "id": format!("{id:016x}"), "created": iso_date(token.created_ms), "expires": iso_date(token.until_ms), "roles": token.roles });
-            session.set_result(all_tokens.iter().map(token_json).collect());
+            let all_tokens = tokens::list_records(&*metadata.refresh_config().await?);
+            let token_to_json = |(id, token): (&u64, &TokenRecord)| json!({ "id": format!("{id:016x}"), "created": iso_date(token.created_ms), "expires": iso_date(token.until_ms), "roles": token.roles });
+            session.set_result(all_tokens.iter().map(token_to_json).collect());
             session.print_table(
                 &["token", "created", "expires", "roles"],
                 &all_tokens.into_iter().map(format_row).collect::<Vec<_>>(),
@@ -114,12 +112,12 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         TokenCommand::Revoke { token, .. } => {
             let token_id = token
                 .get(..TOKEN_ID_HEX_DIGITS)
-                .and_then(|id| u64::from_str_radix(id, 16).ok());
+                .and_then(|id_hex| u64::from_str_radix(id_hex, 16).ok());
             let token_id = token_id.context(
                 "a join token id must be 16 hexadecimal digits; see `tenfour admin token list`",
             )?;
             update_documents(&metadata, |config| {
-                if !tokens::list(config).contains_key(&token_id) {
+                if !tokens::list_records(config).contains_key(&token_id) {
                     bail!("there is no join token {token_id:016x}: it was revoked, or has expired");
                 }
                 Ok(vec![tokens::document_update(token_id, None)?])

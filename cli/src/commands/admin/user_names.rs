@@ -20,11 +20,12 @@ fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>
             .user_for_key(key)
             .map(|user| user.entity.name.as_str())
     };
-    let matching_credentials = config.users.values().filter(|key| {
-        key.display_name == name_or_key || user_name_of_key(&key.access_key) == Some(name_or_key)
+    let matching_credentials = config.users.values().filter(|credentials| {
+        credentials.display_name == name_or_key
+            || user_name_of_key(&credentials.access_key) == Some(name_or_key)
     });
     let matching_access_keys: Vec<String> = matching_credentials
-        .map(|key| key.access_key.clone())
+        .map(|credentials| credentials.access_key.clone())
         .collect();
     match matching_access_keys
         .iter()

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use tenfour_access::Credential;
-use tenfour_access::directory::{Changes, escape_unprintable};
+use tenfour_access::directory::{DirectoryChanges, escape_unprintable};
 use tenfour_daemon::config::{self, Credentials};
-use tenfour_daemon::local::keys::{self, check_secret_key, validate_root_credentials};
+use tenfour_daemon::local::keys::{self, validate_root_credentials, validate_secret_key};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
@@ -119,15 +119,15 @@ async fn fetch_config(session: &Session) -> Result<Arc<Config>> {
 }
 
 async fn add_user(
-    name: String,
+    display_name: String,
     access_key: Option<String>,
     secret: SecretArguments,
     session: &Session,
 ) -> Result<()> {
-    if name.trim().is_empty() || escape_unprintable(&name) != name {
+    if display_name.trim().is_empty() || escape_unprintable(&display_name) != display_name {
         bail!(
             "invalid user name \"{}\": it must not be empty or contain control characters",
-            escape_unprintable(&name)
+            escape_unprintable(&display_name)
         );
     }
     let has_explicit_access_key = access_key.is_some();
@@ -137,7 +137,7 @@ async fn add_user(
     let user = User {
         access_key,
         secret_key,
-        display_name: name,
+        display_name,
         enabled: true,
         root: false,
     };
@@ -176,7 +176,7 @@ fn check_can_add_user(config: &Config, user: &User, has_explicit_access_key: boo
     if let Some(existing_user) = config
         .users
         .values()
-        .find(|user| !has_explicit_access_key && user.display_name == *name)
+        .find(|other| !has_explicit_access_key && other.display_name == *name)
     {
         bail!(
             "user {name} already exists, with the access key {0}: run `tenfour admin user \
@@ -257,7 +257,8 @@ async fn list_users(session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
     let last_used_time_by_key = fetch_last_used_times(&metadata, &config).await;
-    let format_bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
+    let format_bucket_count =
+        |access_key: &str| config.buckets_owned_by(access_key).len().to_string();
     let directory = iam_directory(&config);
     let format_row = |user: &User| {
         let key_holder = directory.user_for_key(&user.access_key);
@@ -299,14 +300,14 @@ async fn list_users(session: &Session) -> Result<()> {
         .map(format_row)
         .chain(keyless_rows)
         .collect();
-    let row_json = |row: &Vec<String>| {
+    let row_to_json = |row: &Vec<String>| {
         let cell = |column_index: usize| row.get(column_index).filter(|text| *text != "-");
         json!({
             "name": row.first(), "access_key": cell(1), "state": cell(2), "kind": cell(4), "last_used": cell(5),
             "buckets": cell(3).and_then(|count| count.parse::<u64>().ok()),
         })
     };
-    session.set_result(rows.iter().map(row_json).collect());
+    session.set_result(rows.iter().map(row_to_json).collect());
     session.print_table(
         &[
             "user",
@@ -337,7 +338,7 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
     }
     let queries = keys_by_group
         .into_iter()
-        .map(|(group, keys)| fetch_last_used_times_in_group(metadata, group, keys));
+        .map(|(group_id, keys)| fetch_last_used_times_in_group(metadata, group_id, keys));
     join_all(queries).await.into_iter().flatten().collect()
 }
 
@@ -346,11 +347,13 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
 /// timeout.
 async fn fetch_last_used_times_in_group(
     metadata: &Metadata,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     access_keys: Vec<ObjectKey>,
 ) -> Vec<(String, String)> {
     let query_last_use = |key: ObjectKey| async move {
-        let response = metadata.query(group, key_usage::last_use_query(&key)).await;
+        let response = metadata
+            .query(group_id, key_usage::last_use_query(&key))
+            .await;
         response.map(|response| (key, key_usage::parse_last_use(response.response)))
     };
     let mut responses = pin!(
@@ -375,14 +378,17 @@ async fn remove_user(name_or_key: &str, session: &Session) -> Result<()> {
     commit_identity_change(&metadata, |config| {
         let directory = iam_directory(config);
         let build_deletion_change = |user_name: &str| {
-            let Changes {
+            let DirectoryChanges {
                 documents,
-                access_keys: keys,
+                access_keys,
             } = directory.force_delete_user(user_name)?;
-            let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
+            let removed_access_keys = access_keys
+                .into_iter()
+                .map(|(access_key, _)| access_key)
+                .collect();
             Ok(IdentityChange {
                 documents,
-                removed_access_keys: removed_users,
+                removed_access_keys,
                 ..IdentityChange::default()
             })
         };
@@ -408,9 +414,9 @@ async fn remove_user(name_or_key: &str, session: &Session) -> Result<()> {
                 .is_ok_and(|user| user.all_access_keys().any(|key| key == access_key))
         };
         let Some(user_name) = key_holder_name.filter(name_resolves_to_key_holder) else {
-            let removed_users = vec![access_key.to_owned()];
+            let removed_access_keys = vec![access_key.to_owned()];
             return Ok(IdentityChange {
-                removed_access_keys: removed_users,
+                removed_access_keys,
                 ..IdentityChange::default()
             });
         };
@@ -421,7 +427,7 @@ async fn remove_user(name_or_key: &str, session: &Session) -> Result<()> {
 
 async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Session) -> Result<()> {
     let secret_key = secret.into_key_or_generate();
-    check_secret_key(&secret_key)?;
+    validate_secret_key(&secret_key)?;
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         let existing_user = find_user(config, access_key)?;
@@ -467,14 +473,14 @@ fn update_root_credentials_file(session: &Session, user: &User) -> Result<()> {
     else {
         return Ok(());
     };
-    if config::read::<Credentials>(&credentials_path)?.access_key != user.access_key {
+    if config::read_toml_file::<Credentials>(&credentials_path)?.access_key != user.access_key {
         return Ok(());
     }
     let credentials = Credentials {
         access_key: user.access_key.clone(),
         secret_key: user.secret_key.clone(),
     };
-    config::write_private(&credentials_path, &credentials)
+    config::write_private_toml(&credentials_path, &credentials)
 }
 
 fn print_keys(session: &Session, user: &User) {
@@ -490,29 +496,33 @@ fn print_keys(session: &Session, user: &User) {
 
 /// Enables or disables a user. Disabling affects all of the user's access keys. Enabling affects
 /// only the given key, since the others may have been deactivated deliberately.
-async fn set_user_enabled(session: &Session, access_key: &str, enabled: bool) -> Result<()> {
+async fn set_user_enabled(session: &Session, access_key: &str, should_enable: bool) -> Result<()> {
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
-        if find_user(config, access_key)?.root && !enabled {
+        if find_user(config, access_key)?.root && !should_enable {
             bail!(
                 "the root user cannot be disabled; `tenfour admin user rotate-secret` revokes its \
                  secret key"
             );
         }
-        if enabled {
+        if should_enable {
             reject_deleted_key(config, access_key)?;
         }
         let directory = iam_directory(config);
-        let user_to_disable = directory.user_for_key(access_key).filter(|_| !enabled);
+        let user_to_disable = directory
+            .user_for_key(access_key)
+            .filter(|_| !should_enable);
         let is_affected = |user: &&User| {
             user.access_key == access_key
-                || user_to_disable.is_some_and(|user_to_disable| {
-                    user_to_disable.keys.contains_key(&user.access_key)
-                })
+                || user_to_disable
+                    .is_some_and(|disabled_user| disabled_user.keys.contains_key(&user.access_key))
         };
         let affected_users = config.users.values().filter(is_affected).cloned();
         let put_users = affected_users
-            .map(|user| User { enabled, ..user })
+            .map(|user| User {
+                enabled: should_enable,
+                ..user
+            })
             .collect();
         Ok(IdentityChange {
             put_users,

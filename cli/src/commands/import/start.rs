@@ -72,9 +72,11 @@ async fn start_import(
         gateway.metadata().refresh_config().await?,
     );
     let (remote, source_bucket_name) = resolve_source(&config, &arguments.from, bucket_name)?;
-    let client = remote.connect(&Backend::keys(gateway), &config).await?;
+    let source_client = remote
+        .create_client(&Backend::keys(gateway), &config)
+        .await?;
     let source = S3Bucket {
-        client: &client,
+        client: &source_client,
         name: &source_bucket_name,
     };
     let source_label = format!("{}/{source_bucket_name}", remote.name);
@@ -85,8 +87,8 @@ async fn start_import(
              new bucket only"
         );
     }
-    let running_import = existing_bucket.and_then(|bucket| gateway.import(bucket.id));
-    let is_outage = |error: &anyhow::Error| {
+    let running_import = existing_bucket.and_then(|bucket| gateway.import_for_bucket(bucket.id));
+    let is_source_outage = |error: &anyhow::Error| {
         error
             .downcast_ref::<RemoteError>()
             .is_some_and(RemoteError::is_transient)
@@ -94,17 +96,17 @@ async fn start_import(
     let is_versioned = match (probe_source(source, existing_bucket).await, &running_import) {
         // Tolerate an outage of the source, so that a running import's bandwidth and concurrency
         // can still be changed.
-        (Err(error), Some(import)) if is_outage(&error) => import.settings.is_versioned,
+        (Err(error), Some(import)) if is_source_outage(&error) => import.settings.is_versioned,
         (result, _) => result.with_context(|| format!("cannot import from {source_label}"))?,
     };
-    let cancelled_settings =
+    let cancelled_import_settings =
         existing_bucket.and_then(|bucket| ImportSettings::for_cancelled_import(&config, bucket.id));
     // Each scan of the source is a numbered pass. A cancelled import leaves its progress record
     // behind, and only a pass with a higher number can replace that record.
-    let min_pass_number = cancelled_settings
+    let min_pass_number = cancelled_import_settings
         .as_ref()
         .map_or(0, |settings| settings.pass + 1);
-    let mut settings = ImportSettings {
+    let mut import_settings = ImportSettings {
         pass: now_ms().max(min_pass_number),
         remote: remote.name,
         bucket: source_bucket_name.clone(),
@@ -113,12 +115,12 @@ async fn start_import(
         bytes_per_second: None,
         concurrency: DEFAULT_CONCURRENCY,
     };
-    let mut setting_outcomes = Vec::new();
+    let mut bucket_setting_outcomes = Vec::new();
     if let Some(import) = &running_import {
-        if import.settings.source() != source_label {
+        if import.settings.source_label() != source_label {
             bail!(
                 "the bucket {bucket_name} is being imported from {}; finish or cancel that import first",
-                import.settings.source()
+                import.settings.source_label()
             );
         }
         if import.settings.is_versioned != is_versioned {
@@ -126,45 +128,45 @@ async fn start_import(
                 "versioning was enabled at the source during the import; cancel the import, and start it again"
             );
         }
-        settings = ImportSettings::clone(&import.settings);
-        if import.progress().await?.copy_scan.is_done {
-            settings.pass = now_ms().max(settings.pass + 1);
+        import_settings = ImportSettings::clone(&import.settings);
+        if import.current_pass_progress().await?.copy_scan.is_done {
+            import_settings.pass = now_ms().max(import_settings.pass + 1);
         }
     } else {
-        let existing_settings = existing_bucket
+        let existing_bucket_settings = existing_bucket
             .map(|bucket| config.bucket_settings(bucket.id))
             .unwrap_or_default();
         if existing_bucket.is_none() {
             create_bucket(gateway, bucket_name, arguments.owner.as_deref()).await?;
         }
-        setting_outcomes =
-            copy_source_bucket_settings(gateway, source, bucket_name, &existing_settings)
+        bucket_setting_outcomes =
+            copy_source_bucket_settings(gateway, source, bucket_name, &existing_bucket_settings)
                 .await
                 .context("failed to copy the bucket's settings; the import has not started")?;
     }
-    settings.has_opaque_etags |= arguments.opaque_etags;
-    settings.concurrency = arguments.concurrency.unwrap_or(settings.concurrency);
+    import_settings.has_opaque_etags |= arguments.opaque_etags;
+    import_settings.concurrency = arguments.concurrency.unwrap_or(import_settings.concurrency);
     if let Some(ByteSize(bytes_per_second)) = arguments.bandwidth {
-        settings.bytes_per_second = (bytes_per_second > 0).then_some(bytes_per_second);
+        import_settings.bytes_per_second = (bytes_per_second > 0).then_some(bytes_per_second);
     }
     let config = gateway.metadata().refresh_config().await?;
     let import = config
         .buckets
         .get(bucket_name)
-        .and_then(|bucket| gateway.import_with_settings(bucket.id, settings));
+        .and_then(|bucket| gateway.import_with_settings(bucket.id, import_settings));
     import
         .with_context(|| format!("cannot start the import: the bucket {bucket_name} was deleted"))?
         .start()
         .await?;
 
     for SettingOutcome {
-        name: bucket_name,
+        name: setting_name,
         problem,
-    } in &setting_outcomes
+    } in &bucket_setting_outcomes
     {
         match problem {
-            None => outln!(session, "setting {bucket_name}: copied"),
-            Some(problem) => outln!(session, "setting {bucket_name}: NOT copied: {problem}"),
+            None => outln!(session, "setting {setting_name}: copied"),
+            Some(problem) => outln!(session, "setting {setting_name}: NOT copied: {problem}"),
         }
     }
     if running_import.is_some() {
@@ -173,7 +175,7 @@ async fn start_import(
             "the import of {source_label} into {bucket_name} continues"
         );
     } else {
-        if cancelled_settings.is_some() {
+        if cancelled_import_settings.is_some() {
             outln!(
                 session,
                 "an earlier import was cancelled; keys that clients have deleted since it started will not be copied"
@@ -194,7 +196,7 @@ async fn start_import(
         );
     }
     session.set_result(
-        json!({ "bucket": bucket_name.as_str(), "source": source_label, "settings": setting_outcomes }),
+        json!({ "bucket": bucket_name.as_str(), "source": source_label, "settings": bucket_setting_outcomes }),
     );
     Ok(())
 }
@@ -216,13 +218,13 @@ fn resolve_source(
             })?;
         Some((remote, path.trim_matches('/')))
     });
-    let Some((remote, bucket)) = matching_remotes.next() else {
+    let Some((remote, bucket_name)) = matching_remotes.next() else {
         bail!("--from names no configured remote: add it with `tenfour remote add`");
     };
     if matching_remotes.next().is_some() {
         bail!("several remotes have the URL given in --from: use --from REMOTE/BUCKET");
     }
-    if !bucket
+    if !bucket_name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     {
@@ -231,12 +233,12 @@ fn resolve_source(
             remote.name
         );
     }
-    let bucket = if bucket.is_empty() {
+    let bucket_name = if bucket_name.is_empty() {
         default_bucket.as_str()
     } else {
-        bucket
+        bucket_name
     };
-    Ok((remote, bucket.to_owned()))
+    Ok((remote, bucket_name.to_owned()))
 }
 
 /// Checks that the source bucket can be listed, and that it is not `destination` itself. Returns
@@ -252,28 +254,28 @@ async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Res
             bail!("a bucket cannot be imported from itself");
         }
     }
-    let with_versions = source.is_versioned().await?;
+    let is_versioned = source.is_versioned().await?;
     source
         .client
         .list(
             source.name,
             &ListQuery {
-                with_versions,
+                with_versions: is_versioned,
                 limit: 1,
                 is_for_import: true,
                 ..ListQuery::default()
             },
         )
         .await?;
-    Ok(with_versions)
+    Ok(is_versioned)
 }
 
-/// Copies the source bucket's settings to the bucket `name`. Starts a temporary S3 server on
+/// Copies the source bucket's settings to the bucket `bucket_name`. Starts a temporary S3 server on
 /// loopback, and applies the settings by sending it S3 requests.
 async fn copy_source_bucket_settings(
     gateway: &Gateway,
     source: S3Bucket<'_>,
-    name: &BucketName,
+    bucket_name: &BucketName,
     existing_settings: &BucketSettings,
 ) -> Result<Vec<SettingOutcome>> {
     let config = gateway.metadata().refresh_config().await?;
@@ -297,7 +299,7 @@ async fn copy_source_bucket_settings(
     let client = RemoteClient::new(endpoint, &root.secret_key)?;
     let destination = S3Bucket {
         client: &client,
-        name: name.as_str(),
+        name: bucket_name.as_str(),
     };
     tokio::select! {
         outcomes = copy_settings(source, destination, existing_settings) => Ok(outcomes?),

@@ -18,7 +18,7 @@ const HOST_ID_LIMIT: u32 = 1000;
 #[derive(Clone, Debug, Default)]
 pub struct JoinOptions {
     /// The machine's host name.
-    pub name: String,
+    pub host_name: String,
     /// The address at which other hosts reach the machine.
     pub address: String,
     /// The machine's failure domain.
@@ -51,7 +51,7 @@ pub struct UsedIds {
 pub struct HostAssignment {
     pub host_id: u32,
     /// The text of `cluster.toml`, including this host.
-    pub text: String,
+    pub config_text: String,
     /// The `[[host]]` section added for this host; `None` if the file already listed the host.
     pub added_section: Option<String>,
 }
@@ -62,7 +62,7 @@ struct ReplacedHost {
     replica: Option<u64>,
     /// Whether the replica's id differs from the id in `cluster.toml`. That happens if the replica
     /// lost its data in the past and rejoined under a new id.
-    is_renumbered: bool,
+    is_replica_renumbered: bool,
 }
 
 impl UsedIds {
@@ -70,7 +70,7 @@ impl UsedIds {
         let mut roles = host.roles();
         let has_replica = host
             .replica_id()
-            .is_some_and(|replica| self.replica_addresses.contains_key(&replica));
+            .is_some_and(|replica_id| self.replica_addresses.contains_key(&replica_id));
         has_replica || roles.any(|role| role == "node") && self.node_ids.contains(&host.id)
     }
 
@@ -110,7 +110,7 @@ pub fn assign_host(
     joined_host_sections.retain(|id, _| !ids_in_base_config.contains(id));
     // If an earlier join under this name was interrupted, reuse its host id.
     let resumed_entry = joined_host_sections.iter().find(|(id, section)| {
-        !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.name)
+        !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.host_name)
     });
     let resumed_id = resumed_entry.map(|(id, _)| *id);
     resumed_id
@@ -124,14 +124,14 @@ pub fn assign_host(
     let replaced_host = options
         .host_to_replace
         .as_ref()
-        .map(|name| find_replaced_host(&shared_config, used_ids, name))
+        .map(|name_or_id| find_replaced_host(&shared_config, used_ids, name_or_id))
         .transpose()?;
 
-    let listed_host = shared_config.find_host(&options.name).ok();
+    let listed_host = shared_config.find_host(&options.host_name).ok();
     if let Some(host) = listed_host.filter(|host| {
         replaced_host
             .as_ref()
-            .is_none_or(|replaced_host| replaced_host.host_id != Some(host.id))
+            .is_none_or(|replaced| replaced.host_id != Some(host.id))
     }) {
         if used_ids.has_active_node_or_replica(host) {
             bail!(
@@ -159,12 +159,12 @@ pub fn assign_host(
         }
         return Ok(HostAssignment {
             host_id: host.id,
-            text: config_text,
+            config_text,
             added_section: None,
         });
     }
-    let host_ids: BTreeSet<u32> = shared_config.host_ids().collect();
-    let max_host_id = host_ids
+    let listed_host_ids: BTreeSet<u32> = shared_config.host_ids().collect();
+    let max_host_id = listed_host_ids
         .iter()
         .chain(&used_ids.node_ids)
         .filter(|id| **id < HOST_ID_LIMIT)
@@ -173,14 +173,14 @@ pub fn assign_host(
         .unwrap_or(0);
     let free_host_id = (max_host_id + 1..HOST_ID_LIMIT)
         .chain(1..=max_host_id)
-        .find(|id| !host_ids.contains(id) && !used_ids.is_host_id_used(*id));
+        .find(|id| !listed_host_ids.contains(id) && !used_ids.is_host_id_used(*id));
     let host_id = resumed_id
         .or(free_host_id)
         .context("cannot assign a host id: the cluster already has the maximum of 999 hosts")?;
     let section = build_host_section(host_id, options, replaced_host.as_ref());
     Ok(HostAssignment {
         host_id,
-        text: config_text + &section,
+        config_text: config_text + &section,
         added_section: Some(section),
     })
 }
@@ -193,16 +193,17 @@ fn reject_duplicate_name(
     options: &JoinOptions,
 ) -> Result<()> {
     let is_pending_with_same_name = |(id, section): &(&u32, &String)| {
-        !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.name)
+        !used_ids.is_host_id_used(**id) && section_has_host_name(section, &options.host_name)
     };
-    let Some((id, section)) = joined_host_sections.iter().find(is_pending_with_same_name) else {
+    let Some((host_id, section)) = joined_host_sections.iter().find(is_pending_with_same_name)
+    else {
         return Ok(());
     };
     match host_option(section, "address") {
         Some(address) if !address.eq_ignore_ascii_case(&options.address) => bail!(
-            "host {id} at {address} is about to join under the same name, {}: give this machine a \
+            "host {host_id} at {address} is about to join under the same name, {}: give this machine a \
              different name. If that host is this machine, pass --address {address}",
-            options.name
+            options.host_name
         ),
         _ => Ok(()),
     }
@@ -226,7 +227,7 @@ fn host_option(section_text: &str, option_name: &str) -> Option<String> {
 
 fn section_has_host_name(section_text: &str, name: &str) -> bool {
     host_option(section_text, "name")
-        .is_some_and(|section_name| section_name.eq_ignore_ascii_case(name))
+        .is_some_and(|section_host_name| section_host_name.eq_ignore_ascii_case(name))
 }
 
 fn find_replaced_host(
@@ -241,7 +242,7 @@ fn find_replaced_host(
         let replica_id = name_or_id
             .parse::<u64>()
             .ok()
-            .filter(|replica| used_ids.replica_addresses.contains_key(replica));
+            .filter(|replica_id| used_ids.replica_addresses.contains_key(replica_id));
         if replica_id.is_none() {
             let known_replicas = used_ids
                 .replica_addresses
@@ -256,7 +257,7 @@ fn find_replaced_host(
         return Ok(ReplacedHost {
             host_id: None,
             replica: replica_id,
-            is_renumbered: true,
+            is_replica_renumbered: true,
         });
     };
     let host_replica_address = shared_config.replica_address(host);
@@ -270,11 +271,11 @@ fn find_replaced_host(
         });
     let configured_replica_id = host.replica_id();
     let replica_id = configured_replica_id
-        .map(|configured_replica| replica_at_address.map_or(configured_replica, |(id, _)| *id));
+        .map(|configured_id| replica_at_address.map_or(configured_id, |(id, _)| *id));
     Ok(ReplacedHost {
         host_id: Some(host.id),
         replica: replica_id,
-        is_renumbered: replica_id != configured_replica_id,
+        is_replica_renumbered: replica_id != configured_replica_id,
     })
 }
 
@@ -287,7 +288,7 @@ fn build_host_section(
     let toml_string = |text: &str| Value::String(text.to_owned()).to_string();
     let mut section_text = format!(
         "\n[[host]]\nname = {}\nid = {host_id}\n",
-        toml_string(&options.name)
+        toml_string(&options.host_name)
     );
     section_text += &format!("address = {}\n", toml_string(&options.address));
     if let Some(rack) = &options.rack {
@@ -296,22 +297,22 @@ fn build_host_section(
     if let Some(replaced_host_id) = replaced_host.and_then(|replaced| replaced.host_id) {
         section_text += &format!("replaces = {replaced_host_id}\n");
     }
-    let is_requested = |role: &str| {
+    let is_role_requested = |role: &str| {
         options
             .roles
             .iter()
             .any(|requested_role| requested_role == role)
     };
-    if is_requested("meta") {
+    if is_role_requested("meta") {
         let replaced_replica_id = replaced_host
-            .filter(|replaced| replaced.is_renumbered)
+            .filter(|replaced| replaced.is_replica_renumbered)
             .and_then(|replaced| replaced.replica);
-        let meta_value = replaced_replica_id.map_or("true".to_owned(), |replica| {
-            format!("{{ replaces = {replica} }}")
+        let meta_value = replaced_replica_id.map_or("true".to_owned(), |replica_id| {
+            format!("{{ replaces = {replica_id} }}")
         });
         section_text += &format!("meta = {meta_value}\n");
     }
-    if is_requested("node") || options.roles.is_empty() {
+    if is_role_requested("node") || options.roles.is_empty() {
         let disk_list = options
             .disks
             .iter()
@@ -336,7 +337,7 @@ fn build_host_section(
         };
     }
     section_text
-        + if is_requested("gateway") {
+        + if is_role_requested("gateway") {
             "gateway = true\n"
         } else {
             ""
@@ -356,19 +357,20 @@ mod tests {
                         [[host]]\nname = 'storage-{1...3}'\nid = 1\nmeta = true\nnode = true\n";
 
     fn initial_used_ids() -> UsedIds {
-        let replicas = [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
-        let (nodes, disks) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
+        let replica_addresses =
+            [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
+        let (node_ids, disk_ids) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
         UsedIds {
-            node_ids: nodes,
-            disk_ids: disks,
-            replica_addresses: replicas.into(),
+            node_ids,
+            disk_ids,
+            replica_addresses: replica_addresses.into(),
             ..UsedIds::default()
         }
     }
 
     fn join_options(name: &str, roles: &[&str], host_to_replace: Option<&str>) -> JoinOptions {
         JoinOptions {
-            name: name.to_owned(),
+            host_name: name.to_owned(),
             address: "10.0.0.9".to_owned(),
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
             host_to_replace: host_to_replace.map(str::to_owned),
@@ -379,11 +381,11 @@ mod tests {
     fn config_with_joined_hosts(assignments: &[&HostAssignment]) -> Config {
         let mut identities = Identities::default();
         for assignment in assignments {
-            let (name, text) = host_document_update(
+            let (document_key, text) = host_document_update(
                 assignment.host_id,
                 assignment.added_section.as_ref().unwrap(),
             );
-            identities.documents.insert(name, text.unwrap());
+            identities.documents.insert(document_key, text.unwrap());
         }
         Config {
             identities: Arc::new(identities),
@@ -410,8 +412,8 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            (resumed_host.host_id, &resumed_host.text),
-            (5, &first_host.text)
+            (resumed_host.host_id, &resumed_host.config_text),
+            (5, &first_host.config_text)
         );
         let second_host = assign_host(
             BASE_CONFIG_TEXT,
@@ -420,7 +422,8 @@ mod tests {
             &join_options("new-b", &["node"], None),
         )
         .unwrap();
-        let shared_config = SharedConfig::from_table(second_host.text.parse().unwrap()).unwrap();
+        let shared_config =
+            SharedConfig::from_table(second_host.config_text.parse().unwrap()).unwrap();
         let ids_and_names: Vec<_> = shared_config
             .hosts
             .iter()
@@ -455,7 +458,7 @@ mod tests {
             "{duplicate_name_error}"
         );
         let third_host = assign_host(
-            &second_host.text,
+            &second_host.config_text,
             &config,
             &initial_used_ids(),
             &join_options("new-c", &["node"], None),
@@ -478,15 +481,16 @@ mod tests {
         )
         .unwrap_err();
         assert!(error.to_string().contains("pass --replace 2"), "{error}");
-        for (name, replaced_name) in [("storage-2", "2"), ("other", "storage-2")] {
+        for (name, host_to_replace) in [("storage-2", "2"), ("other", "storage-2")] {
             let assignment = assign_host(
                 BASE_CONFIG_TEXT,
                 &config,
                 &initial_used_ids(),
-                &join_options(name, &roles, Some(replaced_name)),
+                &join_options(name, &roles, Some(host_to_replace)),
             )
             .unwrap();
-            let shared_config = SharedConfig::from_table(assignment.text.parse().unwrap()).unwrap();
+            let shared_config =
+                SharedConfig::from_table(assignment.config_text.parse().unwrap()).unwrap();
             let process_config = shared_config
                 .process_config(shared_config.find_host(name).unwrap(), "meta")
                 .unwrap();

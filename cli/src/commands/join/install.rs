@@ -12,12 +12,12 @@ use tenfour_daemon::files::{
 };
 use tenfour_daemon::joining::JoinBundle;
 use tenfour_daemon::mounts::{is_mount_point, require_disk_mounted};
-use tenfour_daemon::process::check_capacity;
+use tenfour_daemon::process::check_capacity_fits_filesystem;
 use tenfour_types::HostPort;
 
 /// Returns the text of the bundle's `cluster.toml`, with paths under the sender's configuration
 /// directory rewritten to be under `config_dir`.
-pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
+pub fn relocated_config_text(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (source_dir, destination_dir) = (bundle.config_dir.display(), config_dir.display());
     let mut text = bundle.file.clone();
     for quote in ['"', '\''] {
@@ -52,19 +52,19 @@ pub fn check_no_conflicts(
         );
     }
     for role in ["meta", "node", "gateway"] {
-        let role_file = config_dir.join(format!("{role}.toml"));
-        if role_file.try_exists().with_path(&role_file)? {
+        let role_config_path = config_dir.join(format!("{role}.toml"));
+        if role_config_path.try_exists().with_path(&role_config_path)? {
             bail!(
                 "{} would take precedence over cluster.toml: rename or remove it",
-                role_file.display()
+                role_config_path.display()
             );
         }
     }
-    let key_files_and_keys = [
+    let key_paths_and_keys = [
         (Some(cluster_section.key_file), Some(&bundle.cluster_key)),
         (shared_config.master_key_file(), bundle.master_key.as_ref()),
     ];
-    for (key_path, key) in key_files_and_keys {
+    for (key_path, key) in key_paths_and_keys {
         let (Some(key_path), Some(key)) = (key_path, key) else {
             continue;
         };
@@ -90,7 +90,7 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
         let (dir, parent) = (&disk.dir, parent_dir(&disk.dir));
         require_disk_mounted(dir)?;
         if let Some(capacity) = disk.capacity {
-            check_capacity(dir, capacity)?;
+            check_capacity_fits_filesystem(dir, capacity)?;
         }
         if dir.try_exists().with_path(dir)? {
             continue;

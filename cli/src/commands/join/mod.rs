@@ -18,13 +18,13 @@ use std::time::Duration;
 use tenfour_daemon::config::{
     ClusterSection, Host, MetaFile, NodeFile, SharedConfig, expand_ranges, hostname,
 };
-use tenfour_daemon::joining::tokens::ROLES;
+use tenfour_daemon::joining::tokens::HOST_ROLES;
 use tenfour_daemon::joining::{
     BundleRequest, JoinBundle, UPDATE_ATTEMPTS_MAX, host_document_update, try_update_documents,
 };
 use tenfour_daemon::mounts::require_disk_mounted;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
-use tenfour_metadata_client::{JoinToken, Metadata, MetadataConfig, request_join};
+use tenfour_metadata_client::{JoinToken, Metadata, MetadataClientOptions, request_join};
 use tenfour_rdma::ClusterKey;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{HostPort, is_host_name};
@@ -51,7 +51,7 @@ pub struct JoinArguments {
     /// Processes to run on this machine. Defaults to those that cluster.toml lists for this host,
     /// or to a storage node if the host is not listed. With --replace, defaults to a metadata
     /// replica.
-    #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
+    #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = HOST_ROLES)]
     roles: Vec<String>,
     /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the disks in the node
     /// section of cluster.toml].
@@ -125,16 +125,16 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         systemd_check?;
     }
     let mut options = arguments.to_join_options()?;
-    let request = BundleRequest {
-        name: options.name.clone(),
+    let bundle_request = BundleRequest {
+        name: options.host_name.clone(),
         roles: options.roles.clone(),
     };
     let (mut bundle, connection_local_address) =
-        fetch_bundle(&arguments.address, &arguments.token, &request).await?;
+        fetch_bundle(&arguments.address, &arguments.token, &bundle_request).await?;
     if options.address.is_empty() {
         options.address = connection_local_address;
     }
-    let base_config_text = install::relocate_config(&bundle, &config_dir);
+    let base_config_text = install::relocated_config_text(&bundle, &config_dir);
     let shared_config = SharedConfig::from_table(base_config_text.parse()?)
         .context("the cluster's configuration file is invalid")?;
     install::create_config_dir(&config_dir)?;
@@ -147,7 +147,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     )
     .await?;
     let assignment = register_host(&metadata, &base_config_text, &options, &config_dir).await?;
-    let shared_config = SharedConfig::from_table(assignment.text.parse()?)?;
+    let shared_config = SharedConfig::from_table(assignment.config_text.parse()?)?;
     let this_host = shared_config
         .hosts
         .iter()
@@ -165,12 +165,12 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if needs_master_key && bundle.master_key.is_none() {
         // The master key encrypts objects at rest. Not every replica's host has it, so try the
         // other replicas.
-        for other_replica in replica_addresses
+        for other_address in replica_addresses
             .iter()
-            .filter(|other_replica| **other_replica != arguments.address)
+            .filter(|other_address| **other_address != arguments.address)
         {
             if let Ok((other_bundle, _)) =
-                fetch_bundle(other_replica, &arguments.token, &request).await
+                fetch_bundle(other_address, &arguments.token, &bundle_request).await
                 && other_bundle.master_key.is_some()
             {
                 install::check_no_conflicts(&config_dir, &shared_config, &other_bundle)?;
@@ -181,7 +181,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     }
     let config_path = install::write_config_and_keys(
         &config_dir,
-        &assignment.text,
+        &assignment.config_text,
         &shared_config,
         &bundle,
         &replica_addresses,
@@ -207,7 +207,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
             key_file.display()
         ));
     }
-    start_or_print_commands(
+    start_or_print_instructions(
         &mut output,
         &arguments,
         &config_path,
@@ -242,7 +242,7 @@ impl JoinOutput {
 }
 
 /// If `--start` was given, starts the processes. Otherwise prints the commands that start them.
-fn start_or_print_commands(
+fn start_or_print_instructions(
     output: &mut JoinOutput,
     arguments: &JoinArguments,
     config_path: &Path,
@@ -291,7 +291,7 @@ fn print_next_steps(
     host: &Host,
     config_path: &Path,
 ) {
-    let config_path = config_path.display();
+    let displayed_config_path = config_path.display();
     match shared_config
         .process_config(host, "meta")
         .map(|process_config| process_config.get("replaces").cloned())
@@ -303,7 +303,7 @@ fn print_next_steps(
         }
         Ok(None) => output.print_or_collect(&format!(
             "once this host's metadata replica is running, make it a voter:\n  tenfour admin replica add \
-             {} --config {config_path}",
+             {} --config {displayed_config_path}",
             shared_config.replica_address(host)
         )),
         Err(_) => {}
@@ -311,7 +311,7 @@ fn print_next_steps(
     if host.roles().any(|role| role == "node") {
         output.print_or_collect(&format!(
             "once this host and any other new hosts are running, add their nodes:\n  tenfour admin node \
-             add --config {config_path}"
+             add --config {displayed_config_path}"
         ));
     }
 }
@@ -327,7 +327,7 @@ impl JoinArguments {
             .iter()
             .try_for_each(|disk_pattern| expand_ranges(disk_pattern).map(drop))?;
         Ok(JoinOptions {
-            name: self.host.clone().unwrap_or_else(hostname),
+            host_name: self.host.clone().unwrap_or_else(hostname),
             address: self.own_address.clone().unwrap_or_default(),
             rack: self.rack.clone(),
             roles,
@@ -354,21 +354,21 @@ async fn fetch_bundle(
 
 /// Connects to the metadata service with the cluster key from the bundle.
 async fn connect_to_metadata(
-    cluster_config: &ClusterSection,
+    cluster_section: &ClusterSection,
     bundle: &JoinBundle,
     replica_address: &HostPort,
 ) -> Result<Metadata> {
-    cluster_config.apply_to_process();
-    let other_replicas = cluster_config
+    cluster_section.apply_to_process();
+    let other_replica_addresses = cluster_section
         .metadata
         .iter()
         .filter(|address| *address != replica_address);
-    let metadata_config = MetadataConfig {
-        cluster: cluster_config.cluster_id()?,
+    let metadata_config = MetadataClientOptions {
+        cluster: cluster_section.cluster_id()?,
         cluster_key: ClusterKey::from_hex(&bundle.cluster_key)?,
         replica_addresses: [replica_address]
             .into_iter()
-            .chain(other_replicas)
+            .chain(other_replica_addresses)
             .cloned()
             .collect(),
         timeout: Duration::from_secs(10),
@@ -386,14 +386,16 @@ async fn register_host(
     config_dir: &Path,
 ) -> Result<HostAssignment> {
     metadata.status().await?;
-    let map = metadata.refresh_map().await?;
+    let cluster_map = metadata.refresh_map().await?;
     let removed_node_ids = match metadata.cluster_query(ClusterQuery::RemovedIds).await? {
-        ClusterResponse::RemovedIds { nodes, .. } => nodes.iter().map(|node| node.0).collect(),
+        ClusterResponse::RemovedIds { nodes, .. } => {
+            nodes.iter().map(|node_id| node_id.0).collect()
+        }
         _ => bail!("unexpected response type from the metadata service"),
     };
     let used_ids = UsedIds {
-        node_ids: map.nodes.keys().map(|node| node.0).collect(),
-        disk_ids: map.disks.keys().map(|disk_id| disk_id.0).collect(),
+        node_ids: cluster_map.nodes.keys().map(|node_id| node_id.0).collect(),
+        disk_ids: cluster_map.disks.keys().map(|disk_id| disk_id.0).collect(),
         replica_addresses: metadata.watch_replicas().borrow().addresses.clone(),
         removed_node_ids,
     };
@@ -401,15 +403,15 @@ async fn register_host(
     loop {
         let config = metadata.refresh_config().await?;
         let assignment = assign_host(base_config_text, &config, &used_ids, options)?;
-        let Some(section) = &assignment.added_section else {
-            prepare_host(&assignment, config_dir)?;
+        let Some(host_section) = &assignment.added_section else {
+            check_and_prepare_host(&assignment, config_dir)?;
             return Ok(assignment);
         };
-        prepare_host(&assignment, config_dir)?;
+        check_and_prepare_host(&assignment, config_dir)?;
         if try_update_documents(
             metadata,
             &config,
-            vec![host_document_update(assignment.host_id, section)],
+            vec![host_document_update(assignment.host_id, host_section)],
         )
         .await?
         {
@@ -426,8 +428,8 @@ async fn register_host(
 
 /// Checks that the host's process configurations are valid and that its disks are mounted. Then
 /// creates the missing disk directories.
-fn prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
-    let shared_config = SharedConfig::from_table(assignment.text.parse()?)?;
+fn check_and_prepare_host(assignment: &HostAssignment, config_dir: &Path) -> Result<()> {
+    let shared_config = SharedConfig::from_table(assignment.config_text.parse()?)?;
     let this_host = shared_config
         .hosts
         .iter()

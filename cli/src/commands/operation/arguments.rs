@@ -68,28 +68,28 @@ pub(super) fn is_list(argument: &Arg) -> bool {
 pub(super) fn to_api_request(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
     let definitions = operation_definitions();
     let (mut command, mut command_path) = (&definitions, Vec::new());
-    while let Some((name, subcommand_matches)) = matches.subcommand()
-        && let Some(selected_subcommand) = command.find_subcommand(name)
+    while let Some((subcommand_name, subcommand_matches)) = matches.subcommand()
+        && let Some(selected_subcommand) = command.find_subcommand(subcommand_name)
     {
         (command, matches) = (selected_subcommand, subcommand_matches);
-        command_path.push(name);
+        command_path.push(subcommand_name);
     }
     let mut fields = Map::new();
     for argument in command_specific_arguments(command) {
-        let id = argument.get_id().as_str();
+        let argument_id = argument.get_id().as_str();
         if matches!(
-            matches.value_source(id),
+            matches.value_source(argument_id),
             None | Some(ValueSource::DefaultValue)
         ) {
             continue;
         }
         if refers_to_local_resource(argument) {
-            let option_name = argument.get_long().unwrap_or(id);
+            let option_name = argument.get_long().unwrap_or(argument_id);
             bail!(
                 "--{option_name} cannot be used with --endpoint: the gateway uses its own configuration"
             );
         }
-        let raw_values = matches.get_raw(id).into_iter().flatten();
+        let raw_values = matches.get_raw(argument_id).into_iter().flatten();
         let values: Vec<_> = raw_values.map(|value| value.to_string_lossy()).collect();
         let value = match () {
             () if is_flag(argument) => json!(true),
@@ -114,7 +114,7 @@ pub(super) fn to_command_line(
         return Err(format!("This command has no argument {name:?}."));
     }
     let (mut options, mut positionals) = (Vec::new(), vec!["--".to_owned()]);
-    let mut omitted_positional = None;
+    let mut omitted_positional_name = None;
     for argument in api_arguments(command) {
         let name = field_name(argument);
         let values = match fields.get(&name) {
@@ -132,7 +132,7 @@ pub(super) fn to_command_line(
                 (Value::Number(number), _) if !is_flag(argument) => number.to_string(),
                 _ => return Err(format!("The argument {name:?} has the wrong type.")),
             };
-            match (argument.get_long(), &omitted_positional) {
+            match (argument.get_long(), &omitted_positional_name) {
                 (Some(long_name), _) => options.push(format!("--{long_name}={text}")),
                 (None, None) => positionals.push(text),
                 (None, Some(omitted_name)) => {
@@ -143,7 +143,7 @@ pub(super) fn to_command_line(
             }
         }
         if values.is_empty() && argument.is_positional() {
-            omitted_positional = Some(name);
+            omitted_positional_name = Some(name);
         }
     }
     Ok([options, positionals].concat())

@@ -23,23 +23,24 @@ impl AwsSettings {
     /// Loads the settings. As in the AWS CLI, credentials in the environment take precedence over a
     /// profile's credentials, unless the profile was selected with the --profile option.
     pub(super) fn load(
-        profile_flag: Option<&str>,
+        profile_argument: Option<&str>,
         lookup_env_var: impl Fn(&str) -> Option<String>,
     ) -> Result<Self> {
-        let read_variable = |name: &str| lookup_env_var(name).filter(|value| !value.is_empty());
-        let profile_name = profile_flag
+        let read_env_var = |name: &str| lookup_env_var(name).filter(|value| !value.is_empty());
+        let profile_name = profile_argument
             .map(str::to_owned)
-            .or_else(|| read_variable("AWS_PROFILE"));
+            .or_else(|| read_env_var("AWS_PROFILE"));
         let profile_name = profile_name.unwrap_or_else(|| "default".to_owned());
         let mut profile_options = BTreeMap::new();
-        for (path_variable, default_path) in [
+        for (path_env_var, default_path) in [
             ("AWS_CONFIG_FILE", ".aws/config"),
             ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
         ] {
-            let home_path = || Some(Path::new(&read_variable("HOME")?).join(default_path));
-            let Some(path) = read_variable(path_variable)
+            let default_path_in_home =
+                || Some(Path::new(&read_env_var("HOME")?).join(default_path));
+            let Some(path) = read_env_var(path_env_var)
                 .map(PathBuf::from)
-                .or_else(home_path)
+                .or_else(default_path_in_home)
             else {
                 continue;
             };
@@ -52,7 +53,7 @@ impl AwsSettings {
                 }
             }
         }
-        let read_option = |name: &str| profile_options.get(&name.to_lowercase()).cloned();
+        let read_profile_option = |name: &str| profile_options.get(&name.to_lowercase()).cloned();
         let credentials_from = |lookup: &dyn Fn(&str) -> Option<String>| {
             Some(AwsCredentials {
                 access_key: lookup("AWS_ACCESS_KEY_ID")?,
@@ -61,17 +62,17 @@ impl AwsSettings {
             })
         };
         // Ignore the keys of a profile with `role_arn`: they are meant only for assuming that role.
-        let profile_credentials =
-            credentials_from(&read_option).filter(|_| read_option("role_arn").is_none());
+        let profile_credentials = credentials_from(&read_profile_option)
+            .filter(|_| read_profile_option("role_arn").is_none());
         let endpoint_from_environment =
-            read_variable("AWS_ENDPOINT_URL_S3").or_else(|| read_variable("AWS_ENDPOINT_URL"));
+            read_env_var("AWS_ENDPOINT_URL_S3").or_else(|| read_env_var("AWS_ENDPOINT_URL"));
         Ok(Self {
-            credentials: credentials_from(&read_variable)
-                .filter(|_| profile_flag.is_none())
+            credentials: credentials_from(&read_env_var)
+                .filter(|_| profile_argument.is_none())
                 .or(profile_credentials),
-            endpoint: endpoint_from_environment.or_else(|| read_option("endpoint_url")),
-            ca_bundle: read_variable("AWS_CA_BUNDLE")
-                .or_else(|| read_option("ca_bundle"))
+            endpoint: endpoint_from_environment.or_else(|| read_profile_option("endpoint_url")),
+            ca_bundle: read_env_var("AWS_CA_BUNDLE")
+                .or_else(|| read_profile_option("ca_bundle"))
                 .map(PathBuf::from),
             profile_name,
         })
@@ -122,28 +123,28 @@ mod tests {
     #[test]
     fn settings_precedence_matches_aws_cli() {
         let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join(".aws");
-        std::fs::create_dir(&dir).unwrap();
+        let aws_dir = home.path().join(".aws");
+        std::fs::create_dir(&aws_dir).unwrap();
         let profile_section = |name: &str| {
             format!("[{name}]\naws_access_key_id = {name}-key\naws_secret_access_key = s\n")
         };
         std::fs::write(
-            dir.join("credentials"),
+            aws_dir.join("credentials"),
             ["default", "ops", "role"].map(profile_section).concat(),
         )
         .unwrap();
         let config_text = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
-        std::fs::write(dir.join("config"), config_text).unwrap();
-        let load_key_and_endpoint = |profile, variables: &[(&str, &str)]| {
-            let mut variables = BTreeMap::from_iter(variables.iter().copied());
-            variables.insert("HOME", home.path().to_str().unwrap());
+        std::fs::write(aws_dir.join("config"), config_text).unwrap();
+        let load_key_and_endpoint = |profile, env_vars: &[(&str, &str)]| {
+            let mut env_vars = BTreeMap::from_iter(env_vars.iter().copied());
+            env_vars.insert("HOME", home.path().to_str().unwrap());
             let settings =
-                AwsSettings::load(profile, |name| variables.get(name).map(ToString::to_string))
+                AwsSettings::load(profile, |name| env_vars.get(name).map(ToString::to_string))
                     .unwrap();
             (
                 settings
                     .credentials
-                    .map(|keys| keys.access_key)
+                    .map(|credentials| credentials.access_key)
                     .unwrap_or_default(),
                 settings.endpoint,
             )

@@ -138,7 +138,7 @@ impl Operation {
             Self::Remote { command, .. } => Box::pin(remotes::run(session, command)).await,
             Self::Admin { command, .. } => Box::pin(admin::run(session, *command)).await,
         };
-        session.finish(result.is_ok());
+        session.finish_command(result.is_ok());
         result
     }
 }

@@ -26,9 +26,9 @@ const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 /// command. Some commands only show a setting when they are run without arguments. In that case
 /// they require only read access.
 fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
-    let words: Vec<&str> = command_path.split('/').collect();
-    let ["admin", ref admin_words @ ..] = words[..] else {
-        return match words[..] {
+    let path_segments: Vec<&str> = command_path.split('/').collect();
+    let ["admin", ref admin_segments @ ..] = path_segments[..] else {
+        return match path_segments[..] {
             ["status" | "top"] | ["remote", "list"] | ["import", "status"] => {
                 Some(GET_CLUSTER_ACTION)
             }
@@ -37,7 +37,7 @@ fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'stat
             _ => None,
         };
     };
-    Some(match admin_words {
+    Some(match admin_segments {
         ["user", _] => "tenfour:ManageUsers",
         ["token", _] => "tenfour:ManageJoinTokens",
         ["usage" | "explain" | "check-policies"] | [_, "list" | "show" | "usage" | "status"] => {
@@ -87,7 +87,7 @@ fn leaf_commands(command: &Command) -> Vec<(String, &Command)> {
 }
 
 /// Parses an admin API call. Returns the operation and the IAM action that it requires.
-fn parse_call(
+fn parse_api_call(
     command_path: &str,
     fields: &Map<String, Value>,
 ) -> Result<(Operation, &'static str), InvalidCommand> {
@@ -122,14 +122,16 @@ impl std::fmt::Debug for GatewayCommands {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_tuple("GatewayCommands")
-            .field(&self.0.name)
+            .field(&self.0.gateway_name)
             .finish()
     }
 }
 
 /// Returns the command registry for the admin API. The commands run inside the gateway that
 /// `gateway_context` describes.
-pub fn hosted_commands(gateway_context: GatewayCommandContext) -> Arc<dyn CommandRegistry> {
+pub fn gateway_command_registry(
+    gateway_context: GatewayCommandContext,
+) -> Arc<dyn CommandRegistry> {
     Arc::new(GatewayCommands(Arc::new(gateway_context)))
 }
 
@@ -140,7 +142,7 @@ impl CommandRegistry for GatewayCommands {
         fields: &Map<String, Value>,
     ) -> Result<PreparedCommand, InvalidCommand> {
         let ((operation, action), gateway_context) =
-            (parse_call(command_path, fields)?, self.0.clone());
+            (parse_api_call(command_path, fields)?, self.0.clone());
         let mut audited_arguments = fields.clone();
         audited_arguments.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
         Ok(PreparedCommand {
@@ -217,8 +219,8 @@ fn argument_schema(argument: &Arg) -> Value {
         TypeId::of::<usize>(),
     ];
     let value_type = argument.get_value_parser().type_id();
-    let choices = argument.get_possible_values();
-    let choices: Vec<&str> = choices
+    let possible_values = argument.get_possible_values();
+    let value_names: Vec<&str> = possible_values
         .iter()
         .map(clap::builder::PossibleValue::get_name)
         .collect();
@@ -230,8 +232,8 @@ fn argument_schema(argument: &Arg) -> Value {
         {
             json!({ "type": "integer" })
         }
-        () if choices.is_empty() => json!({ "type": "string" }),
-        () => json!({ "type": "string", "enum": choices }),
+        () if value_names.is_empty() => json!({ "type": "string" }),
+        () => json!({ "type": "string", "enum": value_names }),
     };
     if is_list(argument) {
         schema = json!({ "type": "array", "items": schema });
@@ -251,24 +253,29 @@ mod tests {
         command_path: &str,
         fields: &Value,
     ) -> Result<(Operation, &'static str), InvalidCommand> {
-        parse_call(command_path, fields.as_object().unwrap())
+        parse_api_call(command_path, fields.as_object().unwrap())
     }
 
     #[test]
     fn admin_api_offers_all_commands_except_those_needing_cluster_key() {
-        let (definitions, paths) = (operation_definitions(), openapi_paths());
-        let names = leaf_commands(&definitions)
+        let (definitions, path_items) = (operation_definitions(), openapi_paths());
+        let command_paths = leaf_commands(&definitions)
             .into_iter()
-            .map(|(name, _)| name);
-        let missing_names: Vec<_> = names
-            .filter(|name| !paths.contains_key(&format!("{PATH_PREFIX}{name}")))
+            .map(|(command_path, _)| command_path);
+        let missing_command_paths: Vec<_> = command_paths
+            .filter(|command_path| {
+                !path_items.contains_key(&format!("{PATH_PREFIX}{command_path}"))
+            })
             .collect();
-        assert_eq!(missing_names, ["admin/restore-metadata", "import/iam"]);
+        assert_eq!(
+            missing_command_paths,
+            ["admin/restore-metadata", "import/iam"]
+        );
     }
 
     #[test]
     fn arguments_reach_the_gateway_unchanged() {
-        for line in [
+        for command_line in [
             "status --check 2",
             "top --every 5s",
             "admin node add 15 16 --wait",
@@ -280,11 +287,11 @@ mod tests {
             "admin kms create --description=--json -- --data",
         ] {
             let matches = operation_definitions()
-                .get_matches_from(["tenfour"].into_iter().chain(line.split(' ')));
-            let (name, fields) = to_api_request(&matches).unwrap();
+                .get_matches_from(["tenfour"].into_iter().chain(command_line.split(' ')));
+            let (command_path, fields) = to_api_request(&matches).unwrap();
             let expected = Operation::from_arg_matches(&matches).unwrap();
             assert_eq!(
-                format!("{:?}", parse_call(&name, &fields).unwrap().0),
+                format!("{:?}", parse_api_call(&command_path, &fields).unwrap().0),
                 format!("{expected:?}")
             );
         }
@@ -292,7 +299,7 @@ mod tests {
 
     #[test]
     fn admin_api_rejects_local_and_invalid_arguments() {
-        for (name, fields) in [
+        for (command_path, fields) in [
             ("admin/kms/status", json!({ "master_key_file": "key" })),
             ("status", json!({ "config": "file" })),
             ("admin/verify", json!({ "fabric": "tcp" })),
@@ -302,13 +309,13 @@ mod tests {
         ] {
             assert!(
                 matches!(
-                    parse_json_call(name, &fields),
+                    parse_json_call(command_path, &fields),
                     Err(InvalidCommand::InvalidArguments(_))
                 ),
-                "{name} {fields}"
+                "{command_path} {fields}"
             );
         }
-        for name in [
+        for command_path in [
             "admin/restore-metadata",
             "admin/node",
             "admin/node/help",
@@ -317,18 +324,18 @@ mod tests {
         ] {
             assert!(
                 matches!(
-                    parse_json_call(name, &json!({})),
+                    parse_json_call(command_path, &json!({})),
                     Err(InvalidCommand::Unknown)
                 ),
-                "{name}"
+                "{command_path}"
             );
         }
     }
 
     #[test]
     fn u8_argument_has_integer_schema() {
-        let paths = openapi_paths();
-        let body = &paths[&format!("{PATH_PREFIX}admin/stripes")]["post"]["requestBody"];
+        let path_items = openapi_paths();
+        let body = &path_items[&format!("{PATH_PREFIX}admin/stripes")]["post"]["requestBody"];
         let properties = &body["content"]["application/json"]["schema"]["properties"];
         assert_eq!(properties["survive"]["type"], "integer");
     }

@@ -12,7 +12,7 @@ mod remote;
 mod terminal;
 
 pub use definition::{Operation, format_error_chain};
-pub use hosted::{hosted_commands, openapi_paths};
+pub use hosted::{gateway_command_registry, openapi_paths};
 
 use super::check;
 use super::session::{ClusterAccess, Session};
@@ -60,14 +60,17 @@ async fn run_once_or_repeatedly(
     matches: &ArgMatches,
     terminal: &Arc<Terminal>,
 ) -> Result<()> {
-    let runner = match select_cluster_route(operation)? {
-        ClusterRoute::Endpoint(endpoint, aws_settings) => OperationRunner::Remote(Box::new(
-            AdminApiCall::new(&endpoint, &aws_settings, matches)?,
-        )),
-        ClusterRoute::Direct(cluster) => {
+    let runner = match select_connection_target(operation)? {
+        ClusterConnectionTarget::Endpoint(endpoint, aws_settings) => OperationRunner::Remote(
+            Box::new(AdminApiCall::new(&endpoint, &aws_settings, matches)?),
+        ),
+        ClusterConnectionTarget::Direct(cluster_location) => {
             let terminal = terminal.clone();
             let event_sink = Box::new(move |event| terminal.show_event(event));
-            OperationRunner::Local(Session::new(ClusterAccess::Direct(cluster), event_sink))
+            OperationRunner::Local(Session::new(
+                ClusterAccess::Direct(cluster_location),
+                event_sink,
+            ))
         }
     };
     let pause = operation.pause_between_runs();
@@ -78,9 +81,10 @@ async fn run_once_or_repeatedly(
         match &runner {
             OperationRunner::Local(session) => operation.clone().execute(session).await?,
             OperationRunner::Remote(api_call) if operation.is_health_check() => {
-                let max_wait = check::REMOTE_CHECK_TIMEOUT.scaled();
+                let check_timeout = check::REMOTE_CHECK_TIMEOUT.scaled();
                 let result =
-                    tokio::time::timeout(max_wait, api_call.send_and_show_output(terminal)).await;
+                    tokio::time::timeout(check_timeout, api_call.send_and_show_output(terminal))
+                        .await;
                 result.context("timed out waiting for the gateway to run the health check")??;
             }
             OperationRunner::Remote(api_call) => api_call.send_and_show_output(terminal).await?,
@@ -90,7 +94,7 @@ async fn run_once_or_repeatedly(
     }
 }
 
-enum ClusterRoute {
+enum ClusterConnectionTarget {
     Direct(ClusterLocation),
     Endpoint(String, AwsSettings),
 }
@@ -98,7 +102,7 @@ enum ClusterRoute {
 /// Selects how to reach the cluster. In order of precedence: command-line options, a cluster
 /// configured on this machine, and an endpoint in the AWS settings. The AWS endpoint comes last
 /// because it may be meant only for S3 clients.
-fn select_cluster_route(operation: &Operation) -> Result<ClusterRoute> {
+fn select_connection_target(operation: &Operation) -> Result<ClusterConnectionTarget> {
     let ConnectionArguments {
         cluster,
         endpoint,
@@ -116,22 +120,22 @@ fn select_cluster_route(operation: &Operation) -> Result<ClusterRoute> {
                 "this command needs the cluster key, so it cannot run through --endpoint: run it on a host of the cluster"
             );
         }
-        return Ok(ClusterRoute::Direct(cluster.resolve()?));
+        return Ok(ClusterConnectionTarget::Direct(cluster.require_cluster()?));
     }
-    if let Some(cluster) = cluster.find().filter(|_| !has_admin_api_option) {
-        return Ok(ClusterRoute::Direct(cluster));
+    if let Some(cluster_location) = cluster.find_cluster().filter(|_| !has_admin_api_option) {
+        return Ok(ClusterConnectionTarget::Direct(cluster_location));
     }
     let mut aws_settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
     aws_settings.ca_bundle = ca_bundle.clone().or(aws_settings.ca_bundle);
     match endpoint.clone().or(aws_settings.endpoint.take()) {
-        Some(endpoint) => Ok(ClusterRoute::Endpoint(endpoint, aws_settings)),
+        Some(endpoint) => Ok(ClusterConnectionTarget::Endpoint(endpoint, aws_settings)),
         None if has_admin_api_option => {
             bail!(
                 "no gateway endpoint is configured: pass --endpoint URL, or set `endpoint_url` in the profile"
             )
         }
-        None => match cluster.resolve() {
-            Ok(cluster) => Ok(ClusterRoute::Direct(cluster)),
+        None => match cluster.require_cluster() {
+            Ok(cluster_location) => Ok(ClusterConnectionTarget::Direct(cluster_location)),
             Err(error) => bail!("{error}; from any other machine, pass --endpoint URL"),
         },
     }

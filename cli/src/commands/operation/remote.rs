@@ -16,36 +16,40 @@ const CONNECTION_LOST_MESSAGE: &str = "the connection to the gateway closed befo
 pub(super) struct AdminApiCall {
     client: AdminClient,
     endpoint_url: String,
-    path: String,
-    body: String,
+    request_path: String,
+    request_body: String,
 }
 
 impl AdminApiCall {
     pub(super) fn new(
         endpoint_url: &str,
-        settings: &AwsSettings,
+        aws_settings: &AwsSettings,
         matches: &ArgMatches,
     ) -> Result<Self> {
         let (command_path, fields) = to_api_request(matches)?;
-        let credentials = settings.credentials()?;
+        let credentials = aws_settings.credentials()?;
         let client = AdminClient::new(
             endpoint_url,
             (&credentials.access_key, &credentials.secret_key),
             credentials.session_token.as_deref(),
-            settings.ca_bundle.as_deref(),
+            aws_settings.ca_bundle.as_deref(),
         )?;
         Ok(Self {
             client,
             endpoint_url: endpoint_url.to_owned(),
-            path: format!("{PATH_PREFIX}{command_path}"),
-            body: Value::Object(fields).to_string(),
+            request_path: format!("{PATH_PREFIX}{command_path}"),
+            request_body: Value::Object(fields).to_string(),
         })
     }
 
     pub(super) async fn send_and_show_output(&self, terminal: &Terminal) -> Result<()> {
         let response = self
             .client
-            .post(&self.path, self.body.clone(), EVENT_STREAM_MEDIA_TYPE)
+            .post(
+                &self.request_path,
+                self.request_body.clone(),
+                EVENT_STREAM_MEDIA_TYPE,
+            )
             .await;
         let mut event_lines = response.map_err(|error| self.to_readable_error(error))?;
         while let Some(line) = event_lines
@@ -56,9 +60,12 @@ impl AdminApiCall {
             if line.is_empty() {
                 continue;
             }
-            match serde_json::from_slice(&line)
-                .with_context(|| format!("failed to parse the response from {}: it may not be a tenfour gateway", self.endpoint_url))?
-            {
+            match serde_json::from_slice(&line).with_context(|| {
+                format!(
+                    "failed to parse the response from {}: it may not be a tenfour gateway",
+                    self.endpoint_url
+                )
+            })? {
                 CommandEvent::End(outcome) => {
                     // Read the response to its end, so that the gateway does not log it as aborted.
                     drop(event_lines.next_line().await);
@@ -80,11 +87,11 @@ impl AdminApiCall {
         let ClientError::Status { status, text } = error else {
             return error.into();
         };
-        let (endpoint, body) = (
+        let (endpoint, error_json) = (
             &self.endpoint_url,
             serde_json::from_str::<Value>(&text).unwrap_or_default(),
         );
-        let message = match (body["code"].as_str(), body["message"].as_str()) {
+        let message = match (error_json["code"].as_str(), error_json["message"].as_str()) {
             (Some("NotFound"), _) => {
                 format!(
                     "the gateway at {endpoint} does not support this command: upgrade the gateway"

@@ -17,7 +17,7 @@ pub(super) struct Terminal {
     prints_json_lines: bool,
     /// Set if the next output should replace the screen's contents. The screen is not cleared any
     /// earlier, so that it is never left blank.
-    is_screen_stale: AtomicBool,
+    should_clear_screen: AtomicBool,
     spinner: Mutex<Option<ProgressBar>>,
 }
 
@@ -26,14 +26,14 @@ impl Terminal {
         Self {
             prints_json,
             prints_json_lines,
-            is_screen_stale: AtomicBool::new(false),
+            should_clear_screen: AtomicBool::new(false),
             spinner: Mutex::new(None),
         }
     }
 
     /// Makes the next output replace what is on the screen.
     pub(super) fn clear_before_next_output(&self) {
-        self.is_screen_stale
+        self.should_clear_screen
             .store(stdout().is_terminal(), Ordering::Relaxed);
     }
 
@@ -60,7 +60,7 @@ impl Terminal {
                     .set_message(replace_control_characters(&text));
             }
             CommandEvent::Output(text) if !self.prints_json => {
-                if self.is_screen_stale.swap(false, Ordering::Relaxed) {
+                if self.should_clear_screen.swap(false, Ordering::Relaxed) {
                     print!("{CLEAR_SCREEN}");
                 }
                 println!("{}", replace_control_characters(&text));

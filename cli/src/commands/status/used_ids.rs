@@ -14,29 +14,28 @@ const FIRST_DERIVED_DISK_ID: u32 = 1000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
-    nodes: BTreeSet<u32>,
-    disks: BTreeSet<u32>,
+    node_ids: BTreeSet<u32>,
+    disk_ids: BTreeSet<u32>,
     includes_removed_ids: bool,
 }
 
 impl UsedIds {
     /// Fetches the ids in the cluster map, and those of removed nodes and disks.
     pub async fn fetch(metadata: &Metadata) -> Result<Self> {
-        let map = metadata.map();
+        let cluster_map = metadata.map();
         let mut used_ids = Self {
-            nodes: map.nodes.keys().map(|node| node.0).collect(),
-            disks: map.disks.keys().map(|disk_id| disk_id.0).collect(),
+            node_ids: cluster_map.nodes.keys().map(|node_id| node_id.0).collect(),
+            disk_ids: cluster_map.disks.keys().map(|disk_id| disk_id.0).collect(),
             includes_removed_ids: true,
         };
         match metadata.cluster_query(ClusterQuery::RemovedIds).await {
-            Ok(ClusterResponse::RemovedIds {
-                nodes,
-                disks: disk_ids,
-            }) => {
-                used_ids.nodes.extend(nodes.iter().map(|node| node.0));
+            Ok(ClusterResponse::RemovedIds { nodes, disks }) => {
                 used_ids
-                    .disks
-                    .extend(disk_ids.iter().map(|disk_id| disk_id.0));
+                    .node_ids
+                    .extend(nodes.iter().map(|node_id| node_id.0));
+                used_ids
+                    .disk_ids
+                    .extend(disks.iter().map(|disk_id| disk_id.0));
             }
             Ok(_) => bail!("unexpected response type from the metadata service"),
             // During an upgrade, this query is unavailable until the cluster feature level has been
@@ -49,7 +48,7 @@ impl UsedIds {
 
     fn next_node_id(&self) -> Option<u32> {
         self.includes_removed_ids
-            .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
+            .then(|| self.node_ids.last().map_or(1, |max_id| max_id + 1))
     }
 
     /// Returns an unused disk id. It is one more than the highest used id below
@@ -59,7 +58,7 @@ impl UsedIds {
     /// Returns `None` if both ranges are exhausted, or if the ids of removed disks are unknown.
     fn next_disk_id(&self) -> Option<u32> {
         let id_after_highest_used_below = |limit| {
-            self.disks
+            self.disk_ids
                 .range(..limit)
                 .next_back()
                 .map_or(1, |max_id| max_id + 1)
@@ -80,7 +79,7 @@ impl UsedIds {
 
     pub fn as_json(&self) -> Value {
         json!({
-            "nodes": self.nodes, "disks": self.disks, "next_node": self.next_node_id(), "next_disk": self.next_disk_id(),
+            "nodes": self.node_ids, "disks": self.disk_ids, "next_node": self.next_node_id(), "next_disk": self.next_disk_id(),
         })
     }
 }
@@ -91,7 +90,7 @@ mod tests {
 
     fn next_disk_id_given(used_disk_ids: &[u32]) -> Option<u32> {
         UsedIds {
-            disks: used_disk_ids.iter().copied().collect(),
+            disk_ids: used_disk_ids.iter().copied().collect(),
             includes_removed_ids: true,
             ..UsedIds::default()
         }
@@ -99,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn next_disk_id_prefers_range_below_directory_derived_ids() {
+    fn next_disk_id_prefers_ids_below_derived_range() {
         assert_eq!(
             (
                 next_disk_id_given(&[]),
@@ -116,7 +115,7 @@ mod tests {
         assert_eq!(next_disk_id_given(&[7, 999, 1000, 1001]), Some(1002));
         assert_eq!(next_disk_id_given(&[999, 999_999]), None);
         let ids_during_upgrade = UsedIds {
-            disks: [4].into(),
+            disk_ids: [4].into(),
             ..UsedIds::default()
         };
         assert_eq!(

@@ -4,26 +4,26 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::fs::File;
 use std::io::{self, Write};
-use tenfour_daemon::tar::{BLOCK_BYTES, header};
+use tenfour_daemon::tar::{BLOCK_BYTES, build_header};
 
 pub(super) struct TarGzWriter {
     encoder: GzEncoder<File>,
-    mtime: u64,
+    mtime_s: u64,
 }
 
 impl TarGzWriter {
-    /// `file` must be empty. `mtime` is the modification time given to every file in the archive,
+    /// `file` must be empty. `mtime_s` is the modification time given to every file in the archive,
     /// in seconds since the Unix epoch.
-    pub(super) fn new(file: File, mtime: u64) -> Self {
+    pub(super) fn new(file: File, mtime_s: u64) -> Self {
         Self {
             encoder: GzEncoder::new(file, Compression::default()),
-            mtime,
+            mtime_s,
         }
     }
 
     pub(super) fn append_file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.encoder
-            .write_all(&header(name, bytes.len(), self.mtime)?)?;
+            .write_all(&build_header(name, bytes.len(), self.mtime_s)?)?;
         self.encoder.write_all(bytes)?;
         let padding_bytes = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
         self.encoder.write_all(&[0; BLOCK_BYTES][..padding_bytes])
@@ -66,9 +66,13 @@ mod tests {
             .status()
             .unwrap();
         assert!(status.success());
-        let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
+        let read_extracted = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
         assert_eq!(
-            (read("empty"), read("logs/one.log"), read("long")),
+            (
+                read_extracted("empty"),
+                read_extracted("logs/one.log"),
+                read_extracted("long")
+            ),
             (vec![], b"one\n".to_vec(), long_content)
         );
     }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 /// Interval over which CPU usage is measured.
 const SAMPLE_DURATION: Duration = Duration::from_secs(5);
 /// Maximum number of threads listed, busiest first.
-const THREADS_MAX: usize = 200;
+const LISTED_THREADS_MAX: usize = 200;
 /// Kernel files that describe the whole host.
 const KERNEL_STATE_FILES: [&str; 8] = [
     "/proc/version",
@@ -58,12 +58,12 @@ pub(super) async fn measure_thread_cpu_usage() -> Result<String> {
     };
     let mut usage_by_thread: Vec<_> = ticks_after.into_iter().map(to_cpu_percent).collect();
     usage_by_thread.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let format_line = |(percent, (pid, _, role, name)): &(f64, ThreadIdentity)| {
-        format!("{percent:5.1} %  {role:<8} {pid:>8}  {name}\n")
+    let format_line = |(percent, (pid, _, role, thread_name)): &(f64, ThreadIdentity)| {
+        format!("{percent:5.1} %  {role:<8} {pid:>8}  {thread_name}\n")
     };
     Ok(usage_by_thread
         .iter()
-        .take(THREADS_MAX)
+        .take(LISTED_THREADS_MAX)
         .map(format_line)
         .collect())
 }
@@ -72,15 +72,19 @@ pub(super) async fn measure_thread_cpu_usage() -> Result<String> {
 fn read_thread_ticks() -> BTreeMap<ThreadIdentity, u64> {
     let mut ticks_by_thread = BTreeMap::new();
     for pid in numeric_dir_entries(Path::new("/proc")) {
-        let dir = Path::new("/proc").join(pid.to_string());
-        let Some(role) = process_role(&dir) else {
+        let process_dir = Path::new("/proc").join(pid.to_string());
+        let Some(role) = process_role(&process_dir) else {
             continue;
         };
-        for thread_id in numeric_dir_entries(&dir.join("task")) {
-            let stat =
-                fs::read_to_string(dir.join("task").join(thread_id.to_string()).join("stat"));
-            if let Some((name, ticks)) = stat.ok().as_deref().and_then(parse_proc_stat) {
-                ticks_by_thread.insert((pid, thread_id, role.clone(), name), ticks);
+        for thread_id in numeric_dir_entries(&process_dir.join("task")) {
+            let stat = fs::read_to_string(
+                process_dir
+                    .join("task")
+                    .join(thread_id.to_string())
+                    .join("stat"),
+            );
+            if let Some((thread_name, ticks)) = stat.ok().as_deref().and_then(parse_proc_stat) {
+                ticks_by_thread.insert((pid, thread_id, role.clone(), thread_name), ticks);
             }
         }
     }
@@ -112,12 +116,15 @@ fn process_role(process_dir: &Path) -> Option<String> {
 /// is in parentheses, and may itself contain parentheses.
 fn parse_proc_stat(text: &str) -> Option<(String, u64)> {
     let (pid_and_name, other_fields) = text.rsplit_once(") ")?;
-    let (_, name) = pid_and_name.split_once('(')?;
+    let (_, thread_name) = pid_and_name.split_once('(')?;
     let mut tick_fields = other_fields
         .split(' ')
         .skip(11)
         .map_while(|field| field.parse::<u64>().ok());
-    Some((name.to_owned(), tick_fields.next()? + tick_fields.next()?))
+    Some((
+        thread_name.to_owned(),
+        tick_fields.next()? + tick_fields.next()?,
+    ))
 }
 
 #[cfg(test)]

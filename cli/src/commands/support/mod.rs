@@ -30,10 +30,10 @@ use tokio::time::timeout;
 /// Maximum number of bytes to include from the end of each log.
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of logs included, newest first.
-const LOGS_MAX: usize = 200;
+const LOG_FILES_MAX: usize = 200;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The systemd units whose journals are included.
-const UNIT_PATTERN: &str = "tenfour*";
+const SYSTEMD_UNIT_PATTERN: &str = "tenfour*";
 /// Name of the archive's first file, which lists the other files.
 const CONTENTS_FILE: &str = "CONTENTS.txt";
 
@@ -89,11 +89,11 @@ impl SupportBundle {
         }
     }
 
-    fn as_json(&self, path: &Path, archive_bytes: u64) -> Value {
-        let member_json = |file: &BundleFile| json!({ "name": file.name, "bytes": file.bytes.len(), "description": file.description });
+    fn as_json(&self, archive_path: &Path, archive_bytes: u64) -> Value {
+        let file_json = |file: &BundleFile| json!({ "name": file.name, "bytes": file.bytes.len(), "description": file.description });
         json!({
-            "path": path.to_string_lossy(), "bytes": archive_bytes,
-            "files": self.files.iter().map(member_json).collect::<Vec<_>>(), "missing": self.missing_reasons,
+            "path": archive_path.to_string_lossy(), "bytes": archive_bytes,
+            "files": self.files.iter().map(file_json).collect::<Vec<_>>(), "missing": self.missing_reasons,
         })
     }
 
@@ -127,44 +127,45 @@ pub async fn run(
         json,
     }: SupportArguments,
 ) -> Result<()> {
-    let path =
+    let archive_path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
-    let cluster = cluster.resolve()?;
+    let cluster = cluster.require_cluster()?;
     // Fail only if there is no cluster at all. If collecting some data fails later, the bundle is
     // written without that data.
-    if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
+    if cluster.config_path.is_none() && !cluster.data_dir.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \
              --config",
-            cluster.data.display()
+            cluster.data_dir.display()
         );
     }
     let open_result = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&path);
-    let file = open_result.with_context(|| format!("failed to create {}", path.display()))?;
+        .open(&archive_path);
+    let archive_file =
+        open_result.with_context(|| format!("failed to create {}", archive_path.display()))?;
     let bundle = collect_bundle(&cluster).await;
     let table_of_contents = bundle.table_of_contents();
-    let mut archive = TarGzWriter::new(file, now_ms() / 1000);
+    let mut archive = TarGzWriter::new(archive_file, now_ms() / 1000);
     archive
         .append_file(CONTENTS_FILE, table_of_contents.as_bytes())
-        .with_path(&path)?;
+        .with_path(&archive_path)?;
     for bundle_file in &bundle.files {
         archive
             .append_file(&bundle_file.name, &bundle_file.bytes)
-            .with_path(&path)?;
+            .with_path(&archive_path)?;
     }
-    let archive_bytes = archive.finish().with_path(&path)?;
+    let archive_bytes = archive.finish().with_path(&archive_path)?;
     if json {
-        println!("{:#}", bundle.as_json(&path, archive_bytes));
+        println!("{:#}", bundle.as_json(&archive_path, archive_bytes));
     }
     report_info(&format!(
         "{table_of_contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object \
          data. It does contain host names, addresses and paths and, in debug logs, bucket and \
          object names: review it before sharing it.",
-        path.display(),
+        archive_path.display(),
         ByteSize(archive_bytes)
     ));
     Ok(())
@@ -208,8 +209,8 @@ async fn collect_bundle(cluster: &ClusterLocation) -> SupportBundle {
         host::read_kernel_state(),
     );
     add_configuration(&mut bundle, cluster);
-    match &cluster.config {
-        None => add_logs(&mut bundle, &cluster.data.join("logs")),
+    match &cluster.config_path {
+        None => add_logs(&mut bundle, &cluster.data_dir.join("logs")),
         Some(_) => {
             bundle.add_or_record_missing(
                 "journal.txt",
@@ -226,9 +227,9 @@ async fn run_subcommand(cluster: &ClusterLocation, arguments: &[&str]) -> Result
     let mut command =
         Command::new(std::env::current_exe().context("failed to locate the tenfour executable")?);
     command.args(arguments);
-    match &cluster.config {
-        Some(file) => command.arg("--config").arg(file),
-        None => command.arg("--data").arg(&cluster.data),
+    match &cluster.config_path {
+        Some(config_path) => command.arg("--config").arg(config_path),
+        None => command.arg("--data").arg(&cluster.data_dir),
     };
     run_and_capture_output(command).await
 }
@@ -241,7 +242,7 @@ async fn read_journal() -> Result<String> {
         "--since=-24h",
         "--lines=200000",
         "--unit",
-        UNIT_PATTERN,
+        SYSTEMD_UNIT_PATTERN,
     ]);
     run_and_capture_output(command).await
 }
@@ -273,20 +274,24 @@ fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
             })
             .collect::<Vec<_>>()
     };
-    let mut config_paths = match &cluster.config {
-        Some(file) => toml_files_in(
-            file.parent()
+    let mut config_paths = match &cluster.config_path {
+        Some(config_path) => toml_files_in(
+            config_path
+                .parent()
                 .filter(|dir| !dir.as_os_str().is_empty())
                 .unwrap_or(Path::new(".")),
         ),
         None => {
-            let process_dirs = fs::read_dir(&cluster.data).into_iter().flatten().flatten();
-            let process_files = process_dirs
+            let process_dirs = fs::read_dir(&cluster.data_dir)
+                .into_iter()
+                .flatten()
+                .flatten();
+            let process_config_paths = process_dirs
                 .map(|entry| entry.path().join("config.toml"))
                 .filter(|path| path.is_file());
-            toml_files_in(&cluster.data)
+            toml_files_in(&cluster.data_dir)
                 .into_iter()
-                .chain(process_files)
+                .chain(process_config_paths)
                 .collect()
         }
     };
@@ -308,13 +313,13 @@ fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
     }
 }
 
-fn add_logs(bundle: &mut SupportBundle, dir: &Path) {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+fn add_logs(bundle: &mut SupportBundle, log_dir: &Path) {
+    let entries = fs::read_dir(log_dir).into_iter().flatten().flatten();
     let mut logs_with_mtimes: Vec<_> = entries
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
     logs_with_mtimes.sort_by_key(|(modified_time, _)| std::cmp::Reverse(*modified_time));
-    for (_, path) in logs_with_mtimes.into_iter().take(LOGS_MAX) {
+    for (_, path) in logs_with_mtimes.into_iter().take(LOG_FILES_MAX) {
         let name = format!(
             "logs/{}",
             path.file_name().unwrap_or_default().to_string_lossy()
@@ -349,7 +354,7 @@ mod tests {
     fn bundle_has_redacted_config_and_log_tails() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path();
-        for (file, text) in [
+        for (relative_path, text) in [
             ("cluster.toml", "format = 1"),
             ("credentials", "secret_key = 'never'"),
             (
@@ -358,22 +363,18 @@ mod tests {
             ),
             ("logs/gateway-1.log", "ready\n"),
         ] {
-            let path = data_dir.join(file);
+            let path = data_dir.join(relative_path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
         let cluster = ClusterLocation {
-            data: data_dir.to_owned(),
-            config: None,
+            data_dir: data_dir.to_owned(),
+            config_path: None,
         };
         let mut bundle = SupportBundle::default();
         add_configuration(&mut bundle, &cluster);
         add_logs(&mut bundle, &data_dir.join("logs"));
-        let names: Vec<_> = bundle
-            .files
-            .iter()
-            .map(|member| member.name.as_str())
-            .collect();
+        let names: Vec<_> = bundle.files.iter().map(|file| file.name.as_str()).collect();
         assert_eq!(
             names,
             [

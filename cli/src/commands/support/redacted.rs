@@ -65,29 +65,29 @@ fn redact_url(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.to_owned();
     };
-    let (authority, path) = rest
+    let (authority, path_and_query) = rest
         .find(['/', '?', '#'])
         .map_or((rest, ""), |index| rest.split_at(index));
     // An `@` after the first `/`, `?` or `#` may mean that the password contains one of those three
     // characters unescaped. The text parsed as the host would then be part of the password, so hide
     // everything after the scheme.
-    if path.contains('@') {
+    if path_and_query.contains('@') {
         return format!("{scheme}://{REDACTED_PLACEHOLDER}");
     }
     let host = authority
         .rsplit_once('@')
         .map_or(authority, |(_, host)| host);
-    let user_info = if host.len() < authority.len() {
+    let redacted_user_info = if host.len() < authority.len() {
         format!("{REDACTED_PLACEHOLDER}@")
     } else {
         String::new()
     };
-    let path = if path.len() > 1 {
+    let redacted_path = if path_and_query.len() > 1 {
         format!("/{REDACTED_PLACEHOLDER}")
     } else {
-        path.to_owned()
+        path_and_query.to_owned()
     };
-    format!("{scheme}://{user_info}{host}{path}")
+    format!("{scheme}://{redacted_user_info}{host}{redacted_path}")
 }
 
 #[cfg(test)]

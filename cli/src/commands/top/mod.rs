@@ -64,17 +64,20 @@ pub async fn run(session: &Session, TopArguments { interval, .. }: TopArguments)
 
 async fn take_sample(metadata: &Metadata, session: &Session) -> Result<MetricsSample> {
     let status = fetch_cluster_status(metadata).await?;
-    let disk_metrics = status.disk_metrics.into_iter().flat_map(|(node, disks)| {
-        disks
-            .into_iter()
-            .map(move |disk| ((node, disk.disk), disk))
-            .collect::<Vec<_>>()
-    });
+    let disk_metrics = status
+        .disk_metrics
+        .into_iter()
+        .flat_map(|(node_id, node_disk_metrics)| {
+            node_disk_metrics
+                .into_iter()
+                .map(move |metrics| ((node_id, metrics.disk), metrics))
+                .collect::<Vec<_>>()
+        });
     let requests_by_gateway = session.request_metrics().await;
     Ok(MetricsSample {
         taken_at: Instant::now(),
         requests_by_gateway,
         disks: disk_metrics.collect(),
-        replicas: metadata.metrics().await,
+        replicas: metadata.replica_metrics().await,
     })
 }

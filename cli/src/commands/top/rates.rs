@@ -94,11 +94,11 @@ impl Rates {
             .duration_since(earlier_sample.taken_at)
             .as_secs_f64()
             .max(0.001);
-        let requests = later_sample
+        let slow_requests = later_sample
             .requests_by_gateway
             .values()
             .flat_map(|metrics| metrics.slowest.iter().cloned());
-        let mut slowest_requests: Vec<_> = requests.collect();
+        let mut slowest_requests: Vec<_> = slow_requests.collect();
         slowest_requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         slowest_requests.truncate(SLOWEST_REQUESTS_MAX);
         Self {
@@ -118,24 +118,24 @@ fn operation_rates(
     interval_seconds: f64,
 ) -> Vec<OperationRate> {
     let mut deltas_by_operation = BTreeMap::<String, OperationMetrics>::new();
-    for (gateway, metrics) in &later_sample.requests_by_gateway {
+    for (gateway_name, later_metrics) in &later_sample.requests_by_gateway {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
-        let Some(previous_metrics) = earlier_sample.requests_by_gateway.get(gateway) else {
+        let Some(earlier_metrics) = earlier_sample.requests_by_gateway.get(gateway_name) else {
             continue;
         };
-        let mut previous_by_operation = previous_metrics.by_operation();
-        for (operation, current) in metrics.by_operation() {
-            let previous = previous_by_operation.remove(&operation).unwrap_or_default();
+        let mut earlier_by_operation = earlier_metrics.by_operation();
+        for (operation, later) in later_metrics.by_operation() {
+            let earlier = earlier_by_operation.remove(&operation).unwrap_or_default();
             let summed_deltas = deltas_by_operation.entry(operation).or_default();
             summed_deltas
                 .times
-                .merge(&current.times.since(&previous.times));
+                .merge(&later.times.delta_since(&earlier.times));
             summed_deltas
                 .first_byte
-                .merge(&current.first_byte.since(&previous.first_byte));
-            summed_deltas.errors += counter_delta(previous.errors, current.errors);
-            summed_deltas.received += counter_delta(previous.received, current.received);
-            summed_deltas.sent += counter_delta(previous.sent, current.sent);
+                .merge(&later.first_byte.delta_since(&earlier.first_byte));
+            summed_deltas.errors += counter_delta(earlier.errors, later.errors);
+            summed_deltas.received += counter_delta(earlier.received, later.received);
+            summed_deltas.sent += counter_delta(earlier.sent, later.sent);
         }
     }
     let to_rate = |(operation, summed_deltas): (String, OperationMetrics)| OperationRate {
@@ -159,24 +159,27 @@ fn operation_rates(
 
 /// Returns a counter's increase. If the counter decreased, a gateway restart has reset it, so its
 /// whole later value counts as the increase.
-fn counter_delta(before: u64, after: u64) -> u64 {
-    after.checked_sub(before).unwrap_or(after)
+fn counter_delta(earlier: u64, later: u64) -> u64 {
+    later.checked_sub(earlier).unwrap_or(later)
 }
 
 /// Returns the mean latency over the interval. If no operation completed in the interval, returns
 /// the mean since the process started.
-fn mean_latency(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
-    before
-        .and_then(|before| after.since(before).mean_seconds())
-        .or_else(|| after.mean_seconds())
+fn mean_latency_seconds(
+    earlier: Option<&HistogramSnapshot>,
+    later: &HistogramSnapshot,
+) -> Option<f64> {
+    earlier
+        .and_then(|earlier| later.delta_since(earlier).mean_seconds())
+        .or_else(|| later.mean_seconds())
 }
 
 fn operations_per_second(
-    before: Option<&HistogramSnapshot>,
-    after: &HistogramSnapshot,
+    earlier: Option<&HistogramSnapshot>,
+    later: &HistogramSnapshot,
     interval_seconds: f64,
 ) -> f64 {
-    before.map_or(0, |before| after.since(before).count()) as f64 / interval_seconds
+    earlier.map_or(0, |earlier| later.delta_since(earlier).count()) as f64 / interval_seconds
 }
 
 fn disk_rates(
@@ -184,29 +187,29 @@ fn disk_rates(
     later_sample: &MetricsSample,
     interval_seconds: f64,
 ) -> Vec<DiskRate> {
-    let to_rate = |(key, disk_metrics): (&(NodeId, DiskId), &DiskMetrics)| {
-        let previous = earlier_sample.disks.get(key);
-        let (previous_writes, previous_flushes, previous_reads) = (
-            previous.map(|previous| &previous.writes),
-            previous.map(|previous| &previous.flushes),
-            previous.map(|previous| &previous.reads),
+    let to_rate = |(node_and_disk_id, disk_metrics): (&(NodeId, DiskId), &DiskMetrics)| {
+        let earlier_metrics = earlier_sample.disks.get(node_and_disk_id);
+        let (earlier_writes, earlier_flushes, earlier_reads) = (
+            earlier_metrics.map(|metrics| &metrics.writes),
+            earlier_metrics.map(|metrics| &metrics.flushes),
+            earlier_metrics.map(|metrics| &metrics.reads),
         );
         DiskRate {
-            node: key.0.0,
-            disk: key.1.0,
+            node: node_and_disk_id.0.0,
+            disk: node_and_disk_id.1.0,
             writes_per_second: operations_per_second(
-                previous_writes,
+                earlier_writes,
                 &disk_metrics.writes,
                 interval_seconds,
             ),
             reads_per_second: operations_per_second(
-                previous_reads,
+                earlier_reads,
                 &disk_metrics.reads,
                 interval_seconds,
             ),
-            write_seconds: mean_latency(previous_writes, &disk_metrics.writes),
-            flush_seconds: mean_latency(previous_flushes, &disk_metrics.flushes),
-            read_seconds: mean_latency(previous_reads, &disk_metrics.reads),
+            write_seconds: mean_latency_seconds(earlier_writes, &disk_metrics.writes),
+            flush_seconds: mean_latency_seconds(earlier_flushes, &disk_metrics.flushes),
+            read_seconds: mean_latency_seconds(earlier_reads, &disk_metrics.reads),
             busy_seconds: disk_metrics.busy_ms as f64 / 1e3,
             waiting: disk_metrics.waiting,
             errors: disk_metrics.errors,
@@ -244,18 +247,18 @@ fn replica_rates(
         merged_latencies
     };
     let to_rate = |(replica_id, metrics): (&u64, &ReplicaMetrics)| {
-        let previous = earlier_sample.replicas.get(replica_id);
-        let previous_flushes = previous.map(|previous| &previous.flushes);
+        let earlier_metrics = earlier_sample.replicas.get(replica_id);
+        let earlier_flushes = earlier_metrics.map(|earlier_metrics| &earlier_metrics.flushes);
         ReplicaRate {
             replica: *replica_id,
             flushes_per_second: operations_per_second(
-                previous_flushes,
+                earlier_flushes,
                 &metrics.flushes,
                 interval_seconds,
             ),
-            flush_seconds: mean_latency(previous_flushes, &metrics.flushes),
-            commit_seconds: mean_latency(
-                previous.map(merge_commit_latencies).as_ref(),
+            flush_seconds: mean_latency_seconds(earlier_flushes, &metrics.flushes),
+            commit_seconds: mean_latency_seconds(
+                earlier_metrics.map(merge_commit_latencies).as_ref(),
                 &merge_commit_latencies(metrics),
             ),
             is_slow: false,
@@ -273,14 +276,14 @@ fn replica_rates(
 
 /// Returns the latency above which a disk or replica counts as slow.
 fn slow_threshold(descending_latencies: &[f64]) -> f64 {
-    let median = descending_latencies
+    let median_latency = descending_latencies
         .get(descending_latencies.len() / 2)
         .copied()
         .unwrap_or(0.0);
     if descending_latencies.len() < 2 {
         f64::INFINITY
     } else {
-        (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS)
+        (median_latency * SLOW_FACTOR).max(median_latency + SLOW_MARGIN_SECONDS)
     }
 }
 
@@ -288,7 +291,9 @@ fn slow_threshold(descending_latencies: &[f64]) -> f64 {
 mod tests {
     use super::*;
     use std::time::Duration;
-    use tenfour_ops::counters::{CompletedRequest, Operation, RequestCounters, RequestTransport};
+    use tenfour_ops::counters::{
+        CompletedRequest, MetricsOperation, RequestCounters, RequestTransport,
+    };
     use tenfour_types::metrics::Histogram;
 
     fn histogram_of(count: usize, latency_ms: u64) -> HistogramSnapshot {
@@ -302,12 +307,12 @@ mod tests {
         start: Instant,
         flushes_by_node: &[(u32, HistogramSnapshot)],
     ) -> MetricsSample {
-        let disk_metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
-            let disk_id = DiskId(*id * 10);
+        let disk_metrics = |(node_id, flushes): &(u32, HistogramSnapshot)| {
+            let disk = DiskId(*node_id * 10);
             (
-                (NodeId(*id), disk_id),
+                (NodeId(*node_id), disk),
                 DiskMetrics {
-                    disk: disk_id,
+                    disk,
                     flushes: flushes.clone(),
                     ..DiskMetrics::default()
                 },
@@ -324,8 +329,12 @@ mod tests {
     #[test]
     fn currently_slow_disk_is_listed_first() {
         let start = Instant::now();
-        let earlier_flushes: Vec<_> = (1..=14).map(|id| (id, histogram_of(100, 3))).collect();
-        let mut later_flushes: Vec<_> = (1..=14).map(|id| (id, histogram_of(110, 3))).collect();
+        let earlier_flushes: Vec<_> = (1..=14)
+            .map(|node_id| (node_id, histogram_of(100, 3)))
+            .collect();
+        let mut later_flushes: Vec<_> = (1..=14)
+            .map(|node_id| (node_id, histogram_of(110, 3)))
+            .collect();
         later_flushes[6].1 = histogram_of(100, 3);
         later_flushes[6].1.merge(&histogram_of(5, 200));
         let rates = Rates::between(
@@ -378,15 +387,15 @@ mod tests {
     fn request_rates_are_summed_over_gateways() {
         let (start, request_counters) = (Instant::now(), RequestCounters::default());
         let get_request = CompletedRequest {
-            operation: Operation::GetObject,
+            operation: MetricsOperation::GetObject,
             transport: RequestTransport::Http,
             status: Some(200),
-            error: None,
+            error_code: None,
             time_to_first_byte: Some(Duration::from_millis(2)),
             duration: Duration::from_millis(20),
             bytes_received: 0,
             bytes_sent: 1000,
-            bucket: None,
+            bucket_counters: None,
         };
         let sample_at = |seconds_since_start| {
             let requests_by_gateway = ["a", "b"]

@@ -17,10 +17,10 @@ pub(super) fn print_rates(session: &Session, rates: &Rates) {
             "requests: no gateway on this machine exposes its counters (set the `counters` option \
              to a socket path)"
         ),
-        gateways => outln!(
+        gateway_names => outln!(
             session,
             "requests to {} in the last {:.0} s",
-            gateways.join(", "),
+            gateway_names.join(", "),
             rates.seconds
         ),
     }
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_in_keys_are_replaced() {
+    fn paths_are_sanitized_and_truncated() {
         assert_eq!(
             sanitize_path("/b/\u{1b}[2Jé\u{9b}m"),
             "/b/\u{fffd}[2Jé\u{fffd}m"

@@ -15,19 +15,22 @@ use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::DiskId;
 
-/// Polls until the output contains all `expected` strings. Polling is needed because a busy machine
+/// Polls until the output contains all `expected_texts` strings. Polling is needed because a busy machine
 /// may delay a heartbeat.
 #[track_caller]
-fn wait_for_output_containing(expected: &[&str], read_output: impl Fn() -> String) {
+fn wait_for_output_containing(expected_texts: &[&str], read_output: impl Fn() -> String) {
     let started_at = Instant::now();
     loop {
         let text = read_output();
-        if expected.iter().all(|part| text.contains(part)) {
+        if expected_texts
+            .iter()
+            .all(|expected_text| text.contains(expected_text))
+        {
             return;
         }
         assert!(
             started_at.elapsed() < Duration::from_secs(60),
-            "expected {expected:?} in {text}"
+            "expected {expected_texts:?} in {text}"
         );
         std::thread::sleep(Duration::from_millis(300));
     }
@@ -47,21 +50,23 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     };
     // `tenfour up` gives each node only one disk. To get a node with five disks, configure a second
     // node here, and move all data to it by draining node 1.
-    let disk_dir = |disk_id: u32| temp_dir.path().join(format!("disk-{disk_id}"));
-    let mut node_config: NodeFile = config::read(&cluster.data_dir.join("node-01/config.toml"))
-        .expect("failed to read the node's configuration file");
+    let mount_point_of = |disk_id: u32| temp_dir.path().join(format!("disk-{disk_id}"));
+    let mut node_config: NodeFile =
+        config::read_toml_file(&cluster.data_dir.join("node-01/config.toml"))
+            .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (
         2,
         vec![format!("127.0.0.1:{}", crate::common::first_free_port(1))],
     );
     node_config.disks = (21..=25)
-        .map(|disk_id| disk_section(disk_id, &disk_dir(disk_id), 256 << 20))
+        .map(|disk_id| disk_section(disk_id, &mount_point_of(disk_id), 256 << 20))
         .collect();
     (21..=25).for_each(|disk_id| {
-        std::fs::create_dir(disk_dir(disk_id)).expect("failed to create the disk's mount point");
+        std::fs::create_dir(mount_point_of(disk_id))
+            .expect("failed to create the disk's mount point");
     });
     let node_config_path = temp_dir.path().join("node.toml");
-    config::write_private(&node_config_path, &node_config)
+    config::write_private_toml(&node_config_path, &node_config)
         .expect("failed to write the node's configuration");
     let start_node = || {
         let mut command = Command::new(tenfour_binary());
@@ -83,10 +88,10 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     wait_for_status(&cluster, "node 1 is empty", |status| {
         is_fully_redundant(status) && status["nodes"][0]["state"] == "empty"
     });
-    let (client, body) = (cluster.client(0, "health"), Pattern::new(1, 1 << 20));
+    let (client, content) = (cluster.client(0, "health"), Pattern::new(1, 1 << 20));
     block_on(async {
         retry_until_success(async || client.create_bucket().await).await;
-        retry_until_success(async || client.put("object", body).await).await;
+        retry_until_success(async || client.put("object", content).await).await;
     });
 
     let (_exporter, exporter_address) = cluster.start_exporter();
@@ -131,7 +136,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     assert_all_outputs_report("ok", 0, 1, 0);
 
     drop(node);
-    std::fs::rename(disk_dir(21), temp_dir.path().join("unmounted"))
+    std::fs::rename(mount_point_of(21), temp_dir.path().join("unmounted"))
         .expect("failed to move the disk directory away");
     let _node = start_node();
     let degraded_status = assert_all_outputs_report("critical", 2, 0, 1);

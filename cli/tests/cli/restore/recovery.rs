@@ -82,11 +82,11 @@ impl ThreeHostCluster {
     fn start_and_wait_until_ready(&self, role: &str, host_ids: &[u32]) -> Vec<ChildGuard> {
         let processes = host_ids
             .iter()
-            .map(|host| self.start_with_readiness_probe(role, *host))
+            .map(|host_id| self.start_with_readiness_probe(role, *host_id))
             .collect();
         host_ids
             .iter()
-            .for_each(|host| wait_until_ready(role, *host));
+            .for_each(|host_id| wait_until_ready(role, *host_id));
         processes
     }
 
@@ -118,9 +118,9 @@ impl ThreeHostCluster {
     }
 
     fn run_admin_expecting_success(&self, arguments: &[&str]) -> String {
-        let (succeeded, text) = self.try_run_admin(arguments);
-        assert!(succeeded, "{arguments:?}: {text}");
-        text
+        let (succeeded, admin_output) = self.try_run_admin(arguments);
+        assert!(succeeded, "{arguments:?}: {admin_output}");
+        admin_output
     }
 
     /// Creates the placement groups, starts a gateway and creates the bucket `kept`. Returns the
@@ -147,12 +147,12 @@ fn restore_discovers_hosts_missing_from_config_file() {
     let hosts = ThreeHostCluster::new();
     let root_dir = hosts.test_dir.path();
     let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
-    for host in [4, 5] {
+    for host_id in [4, 5] {
         let join_output = hosts.run_join_command(
-            host,
+            host_id,
             &[
                 "--disks",
-                &format!("{}/disk-{{1...2}}", hosts.config_dir(host).display()),
+                &format!("{}/disk-{{1...2}}", hosts.config_dir(host_id).display()),
             ],
         );
         assert!(
@@ -188,11 +188,11 @@ fn restore_discovers_hosts_missing_from_config_file() {
     }));
     hosts.run_admin_expecting_success(&["backup-metadata"]);
     let disk_dirs: Vec<PathBuf> = (1..=5)
-        .map(|host| {
-            if host <= 3 {
-                root_dir.join(host.to_string())
+        .map(|host_id| {
+            if host_id <= 3 {
+                root_dir.join(host_id.to_string())
             } else {
-                hosts.config_dir(host)
+                hosts.config_dir(host_id)
             }
         })
         .flat_map(|parent| ["disk-1", "disk-2"].map(|disk| parent.join(disk)))
@@ -242,17 +242,18 @@ fn restore_discovers_hosts_missing_from_config_file() {
         [true, false, true, true]
     );
 
-    let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_with_readiness_probe("node", host));
-    (1..=5).for_each(|host| hosts.wait_for_log_text("node", host, "only the metadata backups"));
+    let _nodes = [1, 2, 3, 4, 5].map(|host_id| hosts.start_with_readiness_probe("node", host_id));
+    (1..=5)
+        .for_each(|host_id| hosts.wait_for_log_text("node", host_id, "only the metadata backups"));
     assert_eq!(
         readiness_status("node", 1),
         Some(503),
         "a node that serves only backups should not report ready"
     );
-    let (succeeded, text) = hosts.try_run_admin(&restore_args);
+    let (succeeded, admin_output) = hosts.try_run_admin(&restore_args);
     assert!(
-        !succeeded && text.contains("replica 7 is responding"),
-        "{text}"
+        !succeeded && admin_output.contains("replica 7 is responding"),
+        "{admin_output}"
     );
 
     replicas.clear();
@@ -265,12 +266,16 @@ fn restore_discovers_hosts_missing_from_config_file() {
         list_output.contains("whole") && !list_output.contains("skipped:"),
         "one node's address should be enough to find the backup: {list_output}"
     );
-    let text = hosts.run_admin_expecting_success(&restore_args);
+    let restore_output = hosts.run_admin_expecting_success(&restore_args);
     assert!(
-        text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"),
-        "{text}"
+        restore_output.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101")
+            && !restore_output.contains("2 at"),
+        "{restore_output}"
     );
-    assert!(text.contains("; 0 of them cannot be read"), "{text}");
+    assert!(
+        restore_output.contains("; 0 of them cannot be read"),
+        "{restore_output}"
+    );
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[1]));
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
@@ -279,12 +284,13 @@ fn restore_discovers_hosts_missing_from_config_file() {
             .tenfour_command(&["status"])
             .output()
             .expect("failed to run the command");
-        let text = output_text(&status_output);
-        text.lines()
+        let status_text = output_text(&status_output);
+        status_text
+            .lines()
             .filter(|line| line.contains("meta-") && line.contains("3 of 3"))
             .count()
             == 3
-            && !text.contains("no response")
+            && !status_text.contains("no response")
     });
     let _gateway = hosts.start_process("gateway", 3, TIMEOUT_SCALE);
     hosts.wait_for_log_text("gateway", 3, "tenfour: ready");
@@ -345,9 +351,11 @@ fn restarted_processes_report_ready_only_when_caught_up() {
     let (_gateway, client) = hosts.start_gateway_with_bucket();
 
     drop((nodes.pop(), replicas.pop()));
-    for number in 6..12 {
+    for object_number in 6..12 {
         block_on(retry_until_success(async || {
-            client.put(&number.to_string(), object_body(number)).await
+            client
+                .put(&object_number.to_string(), object_body(object_number))
+                .await
         }));
     }
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
@@ -355,12 +363,12 @@ fn restarted_processes_report_ready_only_when_caught_up() {
     // Stop another node and another replica, as a rolling restart would. Reads now succeed only if
     // the two restarted processes have caught up.
     drop((nodes.remove(0), replicas.remove(0)));
-    for number in 6..12 {
+    for object_number in 6..12 {
         assert_eq!(
             block_on(retry_until_success(async || client
-                .get_bytes(&number.to_string(), None)
+                .get_bytes(&object_number.to_string(), None)
                 .await)),
-            object_body(number)
+            object_body(object_number)
         );
     }
 

@@ -31,9 +31,9 @@ struct DlTensor {
     device_type: i32,
     _device_id: i32,
     dimension_count: i32,
-    _code: u8,
-    bits: u8,
-    lanes: u16,
+    _type_code: u8,
+    bits_per_lane: u8,
+    lane_count: u16,
     shape: *const i64,
     strides: *const i64,
     byte_offset: u64,
@@ -153,7 +153,7 @@ impl CudaArray {
         let shape = read_per_dimension_values(tensor.shape);
         let strides =
             (!tensor.strides.is_null()).then(|| read_per_dimension_values(tensor.strides));
-        let element_bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
+        let element_bits = usize::from(tensor.bits_per_lane) * usize::from(tensor.lane_count);
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,
             bytes: (contiguous_element_count(&shape, strides.as_deref(), 1)? * element_bits)
@@ -244,7 +244,9 @@ fn contiguous_element_count(
         .iter()
         .try_fold(1_i64, |count, length| count.checked_mul(*length));
     let count = count.and_then(|count| usize::try_from(count).ok());
-    let count = count.ok_or_else(|| PyTypeError::new_err(format!("the GPU array has an invalid shape: {shape:?}")))?;
+    let count = count.ok_or_else(|| {
+        PyTypeError::new_err(format!("the GPU array has an invalid shape: {shape:?}"))
+    })?;
     let is_contiguous = strides.is_none_or(|strides| {
         let lengths_and_strides = || shape.iter().zip(strides);
         is_densely_packed(lengths_and_strides().rev(), element_stride)

@@ -9,7 +9,7 @@ use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{
     GRANT_BYTES_MAX, GRANT_TTL, Link, RequestEvent, RequestGrants, UnsentRequest,
 };
-use crate::native::objects::{object_request, verify_read};
+use crate::native::objects::{object_request, verify_gateway_read};
 use crate::native::results::{Got, Served};
 use crate::native::retry::{RetrySafety, RetryState};
 use crate::native::{Client, Route};
@@ -44,7 +44,7 @@ struct BatchReader<'a> {
     /// Indexes into `items` of the items that must be read with one GET each.
     single_get_indexes: Vec<usize>,
     /// The results so far. An item without a final result holds the error of its last attempt.
-    output: GotMany,
+    batch_result: GotMany,
 }
 
 impl Client {
@@ -73,7 +73,7 @@ impl Client {
             buffer: Some(destination),
             filled_bytes: 0,
             single_get_indexes: Vec::new(),
-            output: GotMany {
+            batch_result: GotMany {
                 items: vec![Err(Error::Broken); items.len()],
                 missing_bytes: 0,
                 served: Served {
@@ -86,7 +86,7 @@ impl Client {
             Ok(()) => reader.read_individually().await,
             Err(error) => Err(error),
         };
-        (reader.buffer, result.map(|()| reader.output))
+        (reader.buffer, result.map(|()| reader.batch_result))
     }
 
     /// Reads one item into a new buffer of `buffer_bytes`. If the item does not fit, gets its size
@@ -99,7 +99,7 @@ impl Client {
         (mut buffer_bytes, max_bytes): (usize, usize),
     ) -> Result<Result<(Buffer, Got), u64>, Error> {
         let options = item.to_get_options();
-        let mut lookups_left = SIZE_LOOKUPS_MAX;
+        let mut size_lookups_left = SIZE_LOOKUPS_MAX;
         loop {
             // Do not wait for the client's buffer pool: the caller may hold all of it, so waiting
             // could deadlock. If the pool has no space, allocate from the heap.
@@ -110,8 +110,10 @@ impl Client {
                 (buffer, Ok(read_output)) => {
                     return Ok(Ok((buffer.ok_or(Error::Broken)?, read_output)));
                 }
-                (_, Err(error)) if error.code() == Some("InvalidRequest") && lookups_left > 0 => {
-                    lookups_left -= 1;
+                (_, Err(error))
+                    if error.code() == Some("InvalidRequest") && size_lookups_left > 0 =>
+                {
+                    size_lookups_left -= 1;
                 }
                 (_, Err(error)) => return Err(error),
             }
@@ -150,18 +152,22 @@ impl BatchReader<'_> {
         let (mut pending_indexes, overlong_key_indexes): (Vec<usize>, _) =
             (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
         self.single_get_indexes = overlong_key_indexes;
-        let mut has_item_results = false;
+        let mut has_received_item_results = false;
         while !pending_indexes.is_empty() {
             let failure = match self.attempt_batch(&mut pending_indexes).await {
                 Ok(None) => break,
                 Ok(Some(item_failure)) => {
-                    has_item_results = true;
+                    has_received_item_results = true;
                     item_failure
                 }
                 Err(failure) => failure,
             };
             if let Err(error) = retry_state.wait_for_retry(failure).await {
-                return if has_item_results { Ok(()) } else { Err(error) };
+                return if has_received_item_results {
+                    Ok(())
+                } else {
+                    Err(error)
+                };
             }
         }
         Ok(())
@@ -185,7 +191,7 @@ impl BatchReader<'_> {
             self.single_get_indexes.append(pending_indexes);
             return Ok(None);
         };
-        let (batch_start_offset, mut retryable_failure) = (self.filled_bytes, None);
+        let (batch_start_offset, mut last_retryable_failure) = (self.filled_bytes, None);
         let mut oversized_items = Vec::new();
         for (index, item_result) in std::mem::take(pending_indexes).into_iter().zip(results) {
             let ItemResult {
@@ -204,10 +210,10 @@ impl BatchReader<'_> {
                 }
                 Err(rejection) => Err(rejection.into()),
             };
-            self.output.items[index] = result.map_err(|failure| {
+            self.batch_result.items[index] = result.map_err(|failure| {
                 if failure.error.is_retryable() {
                     pending_indexes.push(index);
-                    retryable_failure = Some(failure.clone());
+                    last_retryable_failure = Some(failure.clone());
                 }
                 failure.error
             });
@@ -218,21 +224,21 @@ impl BatchReader<'_> {
         );
         self.client.record_transfer_if_copied(
             is_caller_memory,
-            &self.output.served,
+            &self.batch_result.served,
             received_bytes,
         );
-        for (index, received_bytes) in oversized_items {
+        for (index, item_bytes) in oversized_items {
             // The item did not fit in the part of the buffer that the gateway could use, but the
             // buffer may still have space for it. That happens because one request can use at most
             // `GRANT_BYTES_MAX`, and because items that fail verification free their space. If so,
             // read the item with its own GET.
-            if received_bytes <= self.free_bytes() as u64 {
+            if item_bytes <= self.free_bytes() as u64 {
                 self.single_get_indexes.push(index);
             } else {
-                self.reject_oversized(index, received_bytes);
+                self.record_buffer_too_small(index, item_bytes);
             }
         }
-        Ok(retryable_failure)
+        Ok(last_retryable_failure)
     }
 
     fn buffer_is_caller_memory(&self) -> bool {
@@ -246,15 +252,19 @@ impl BatchReader<'_> {
     async fn send_get_many(
         &mut self,
         link: &Arc<Link>,
-        indexes: &[usize],
+        item_indexes: &[usize],
     ) -> Result<Option<Vec<ItemResult>>, Failure> {
         let granted_bytes = self.free_bytes().min(GRANT_BYTES_MAX);
-        let range = self.filled_bytes..self.filled_bytes + granted_bytes;
+        let granted_range = self.filled_bytes..self.filled_bytes + granted_bytes;
         let lost_buffer_error = Error::Buffer(
             "the destination buffer could not be reclaimed after the connection to the gateway broke",
         );
         let buffer = self.buffer.take().ok_or(lost_buffer_error)?;
-        let grant = match link.core.connection.grant_write(buffer, range, GRANT_TTL) {
+        let grant = match link
+            .core
+            .connection
+            .grant_write(buffer, granted_range, GRANT_TTL)
+        {
             Ok(grant) => grant,
             Err(grant_failure) => {
                 self.buffer = Some(grant_failure.buffer);
@@ -265,7 +275,7 @@ impl BatchReader<'_> {
             }
         };
         let operation = Operation::GetMany {
-            count: indexes.len() as u32,
+            count: item_indexes.len() as u32,
             destination: (granted_bytes > 0).then(|| grant.remote()),
         };
         let grants = RequestGrants {
@@ -283,13 +293,13 @@ impl BatchReader<'_> {
             self.buffer = call.reclaim_grants().await.revoke_into_buffer().await;
             return Err(failure);
         }
-        let messages = split_into_messages(indexes.iter().map(|index| ReadItem {
+        let messages = split_into_messages(item_indexes.iter().map(|index| ReadItem {
             key: self.items[*index].key.clone(),
             range: self.items[*index].range,
         }));
         for items in messages {
             let message = ToGateway::ReadItems {
-                id: call.request_id,
+                request_id: call.request_id,
                 items,
             };
             // A failed send means that the connection is broken. The loop below then receives
@@ -298,12 +308,14 @@ impl BatchReader<'_> {
                 break;
             }
         }
-        let mut results = Vec::with_capacity(indexes.len());
+        let mut item_results = Vec::with_capacity(item_indexes.len());
         let response_timeout = self.client.response_timeout(granted_bytes);
         let reply = loop {
             match call.next_event(response_timeout).await {
-                RequestEvent::ItemResults(next_results) if results.len() < indexes.len() => {
-                    results.extend(next_results);
+                RequestEvent::ItemResults(next_results)
+                    if item_results.len() < item_indexes.len() =>
+                {
+                    item_results.extend(next_results);
                 }
                 RequestEvent::Reply(reply) => break reply,
                 RequestEvent::Broken(grants) => {
@@ -314,12 +326,14 @@ impl BatchReader<'_> {
             }
         };
         self.buffer = reply.grants.revoke_into_buffer().await;
-        self.output.served = Served {
+        self.batch_result.served = Served {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
         };
         match reply.result? {
-            Response::BatchDone if results.len() == indexes.len() => Ok(Some(results)),
+            Response::BatchDone if item_results.len() == item_indexes.len() => {
+                Ok(Some(item_results))
+            }
             _ => Err(unexpected_response()),
         }
     }
@@ -338,9 +352,9 @@ impl BatchReader<'_> {
         let data = buffer.get(offset..).filter(|_| offset >= self.filled_bytes);
         let (data, served) = (
             data.ok_or_else(unexpected_response)?,
-            self.output.served.clone(),
+            self.batch_result.served.clone(),
         );
-        let read_output = verify_read(response, data, served, link.digest_kind).await?;
+        let read_output = verify_gateway_read(response, data, served, link.digest_kind).await?;
         let read_output = read_output.check_range(&self.items[item_index].to_get_options())?;
         if offset > self.filled_bytes
             && let Some(buffer) = self.buffer.as_mut()
@@ -363,9 +377,10 @@ impl BatchReader<'_> {
         }
     }
 
-    fn reject_oversized(&mut self, item_index: usize, item_bytes: u64) {
-        self.output.missing_bytes = self.output.missing_bytes.saturating_add(item_bytes);
-        self.output.items[item_index] = Err(Error::Refused(Refusal {
+    fn record_buffer_too_small(&mut self, item_index: usize, item_bytes: u64) {
+        self.batch_result.missing_bytes =
+            self.batch_result.missing_bytes.saturating_add(item_bytes);
+        self.batch_result.items[item_index] = Err(Error::Refused(Refusal {
             code: BUFFER_TOO_SMALL.to_owned(),
             message: buffer_too_small_message(item_bytes),
             retry: Retry::Never,
@@ -382,12 +397,12 @@ impl BatchReader<'_> {
             GUESSED_ITEM_BYTES.min(self.free_bytes()),
         );
         let start_read = |index: usize| async move {
-            let read = Box::pin(client.get_single_item(
+            let read_future = Box::pin(client.get_single_item(
                 bucket,
                 &items[index],
                 (guessed_bytes, guessed_bytes),
             ));
-            (index, outage_latch.run_unless_tripped(read).await)
+            (index, outage_latch.run_unless_tripped(read_future).await)
         };
         let mut reads = futures::stream::iter(std::mem::take(&mut self.single_get_indexes))
             .map(start_read)
@@ -397,31 +412,33 @@ impl BatchReader<'_> {
             if let Ok(Err(item_bytes)) = result
                 && item_bytes <= free_bytes as u64
             {
-                let read = client.get_single_item(
+                let read_future = client.get_single_item(
                     bucket,
                     &items[index],
                     (item_bytes as usize, free_bytes),
                 );
-                result = outage_latch.run_unless_tripped(Box::pin(read)).await;
+                result = outage_latch.run_unless_tripped(Box::pin(read_future)).await;
             }
             match result {
-                Ok(Ok((data, read_output))) if read_output.bytes <= free_bytes => {
+                Ok(Ok((temporary_buffer, read_output))) if read_output.bytes <= free_bytes => {
                     let (offset, buffer) = (self.filled_bytes, self.buffer.as_mut());
                     buffer.ok_or(Error::Broken)?[offset..offset + read_output.bytes]
-                        .copy_from_slice(&data[..read_output.bytes]);
+                        .copy_from_slice(&temporary_buffer[..read_output.bytes]);
                     if self.buffer_is_caller_memory() {
                         client.inner.record_copy(read_output.bytes);
                     }
-                    self.output.served = read_output.served.clone();
-                    self.output.items[index] = Ok(self.advance_past_item(read_output));
+                    self.batch_result.served = read_output.served.clone();
+                    self.batch_result.items[index] = Ok(self.advance_past_item(read_output));
                 }
-                Ok(Ok((_, read_output))) => self.reject_oversized(index, read_output.bytes as u64),
-                Ok(Err(item_bytes)) => self.reject_oversized(index, item_bytes),
-                Err(error) => self.output.items[index] = Err(error),
+                Ok(Ok((_, read_output))) => {
+                    self.record_buffer_too_small(index, read_output.bytes as u64);
+                }
+                Ok(Err(item_bytes)) => self.record_buffer_too_small(index, item_bytes),
+                Err(error) => self.batch_result.items[index] = Err(error),
             }
         }
         match outage_latch.0.get() {
-            Some(error) if self.output.items.iter().all(Result::is_err) => Err(error.clone()),
+            Some(error) if self.batch_result.items.iter().all(Result::is_err) => Err(error.clone()),
             _ => Ok(()),
         }
     }

@@ -114,8 +114,8 @@ impl PutItem {
     }
 }
 
-fn check_item_count(count: usize) -> Result<(), Error> {
-    if count > BATCH_ITEMS_MAX {
+fn check_item_count(item_count: usize) -> Result<(), Error> {
+    if item_count > BATCH_ITEMS_MAX {
         return Err(Error::Buffer(
             "a batch is limited to 1,024 items: split it into several calls",
         ));

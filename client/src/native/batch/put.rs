@@ -33,7 +33,7 @@ const REQUEST_DESCRIPTOR_BYTES_MAX: usize =
 /// Maximum number of `PutMany` requests in flight for one call.
 const PUT_MANY_IN_FLIGHT_MAX: usize = 4;
 
-type AttemptResult = Result<Stored, Failure>;
+type PutAttemptResult = Result<Stored, Failure>;
 
 /// The items of one `PutMany` request.
 #[derive(Default)]
@@ -58,52 +58,55 @@ impl Client {
         items: &[PutItem],
     ) -> Result<Vec<Result<Stored, Error>>, Error> {
         check_item_count(items.len())?;
-        let find_batch_link = |route| async move {
+        let link_if_batches_supported = |route| async move {
             Ok(match route {
                 Route::Rdma(link) if self.supports_batches(&link).await? => Some(link),
                 _ => None,
             })
         };
         let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
-        let mut batch_results: Vec<Option<AttemptResult>> = vec![None; items.len()];
-        if let Some(link) = self.with_retries(&mut retry_state, find_batch_link).await? {
+        let mut batch_results: Vec<Option<PutAttemptResult>> = vec![None; items.len()];
+        if let Some(link) = self
+            .with_retries(&mut retry_state, link_if_batches_supported)
+            .await?
+        {
             let link = &link;
             let requests = plan_requests(link, bucket, items).await;
             let send_request =
-                |request: RequestItems| self.put_as_batch(link, bucket, items, request);
-            let mut responses = futures::stream::iter(requests)
+                |request: RequestItems| self.pack_and_send_batch(link, bucket, items, request);
+            let mut put_many_responses = futures::stream::iter(requests)
                 .map(send_request)
                 .buffer_unordered(PUT_MANY_IN_FLIGHT_MAX);
-            while let Some(results) = responses.next().await {
+            while let Some(results) = put_many_responses.next().await {
                 for (index, result) in results {
                     batch_results[index] = Some(result);
                 }
             }
         }
         let outage_latch = &OutageLatch::default();
-        let finish_item = |(index, batch_result): (usize, Option<AttemptResult>)| async move {
+        let finish_item = |(index, batch_result): (usize, Option<PutAttemptResult>)| async move {
             let result = match batch_result.transpose() {
                 Ok(Some(stored)) => Ok(stored),
                 failed_or_unsent => {
-                    let put = self.put_single_item(
+                    let put_future = self.put_single_item(
                         bucket,
                         &items[index],
                         failed_or_unsent.err(),
                         outage_latch,
                     );
-                    Box::pin(put).await
+                    Box::pin(put_future).await
                 }
             };
             (index, result)
         };
-        let mut results = vec![Err(Error::Broken); items.len()];
-        let mut puts = futures::stream::iter(batch_results.into_iter().enumerate())
+        let mut final_results = vec![Err(Error::Broken); items.len()];
+        let mut finished_items = futures::stream::iter(batch_results.into_iter().enumerate())
             .map(finish_item)
             .buffer_unordered(INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX);
-        while let Some((index, result)) = puts.next().await {
-            results[index] = result;
+        while let Some((index, result)) = finished_items.next().await {
+            final_results[index] = result;
         }
-        Ok(results)
+        Ok(final_results)
     }
 
     /// Stores an item with its own PUT. If the item already failed in a batch (`batch_failure`), it
@@ -121,8 +124,8 @@ impl Client {
             may_have_applied = failure.may_have_applied;
             retry_state.wait_for_retry(failure).await?;
         }
-        let put = self.put(&mut retry_state, item.to_put_call(bucket), &item.body);
-        match outage_latch.run_unless_tripped(put).await {
+        let put_future = self.put(&mut retry_state, item.to_put_call(bucket), &item.body);
+        match outage_latch.run_unless_tripped(put_future).await {
             Ok((stored, _)) => Ok(stored),
             Err(_) if may_have_applied => Err(Error::OutcomeUnknown),
             Err(error) => Err(error),
@@ -132,14 +135,14 @@ impl Client {
     /// Sends one `PutMany` request, and returns each item's index and result. If the client's
     /// buffer pool has no space for the bodies, sends nothing and returns an empty list. The caller
     /// then stores the items with single PUTs.
-    async fn put_as_batch(
+    async fn pack_and_send_batch(
         &self,
         link: &Arc<Link>,
         bucket: &str,
         items: &[PutItem],
         request: RequestItems,
-    ) -> Vec<(usize, AttemptResult)> {
-        let Some(mut bodies) = self
+    ) -> Vec<(usize, PutAttemptResult)> {
+        let Some(mut packed_bodies) = self
             .inner
             .domain
             .pool()
@@ -150,19 +153,19 @@ impl Client {
         let mut offset = 0;
         for index in &request.item_indexes {
             let body = &items[*index].body;
-            bodies[offset..offset + body.len()].copy_from_slice(body);
+            packed_bodies[offset..offset + body.len()].copy_from_slice(body);
             offset += body.len();
             if body.is_externally_owned() {
                 self.inner.record_copy(body.len());
             }
         }
-        let bodies = (offset > 0).then_some(bodies);
-        let results = self
-            .send_put_many(link, bucket, request.descriptors, bodies)
+        let packed_bodies = (offset > 0).then_some(packed_bodies);
+        let send_result = self
+            .send_put_many(link, bucket, request.descriptors, packed_bodies)
             .await;
-        let results =
-            results.unwrap_or_else(|failure| vec![Err(failure); request.item_indexes.len()]);
-        request.item_indexes.into_iter().zip(results).collect()
+        let item_results =
+            send_result.unwrap_or_else(|failure| vec![Err(failure); request.item_indexes.len()]);
+        request.item_indexes.into_iter().zip(item_results).collect()
     }
 
     async fn send_put_many(
@@ -170,8 +173,8 @@ impl Client {
         link: &Arc<Link>,
         bucket: &str,
         descriptors: Vec<WriteItem>,
-        mut bodies: Option<Buffer>,
-    ) -> Result<Vec<AttemptResult>, Failure> {
+        mut unsent_bodies: Option<Buffer>,
+    ) -> Result<Vec<PutAttemptResult>, Failure> {
         let item_count = descriptors.len();
         let operation = Operation::PutMany {
             count: item_count as u32,
@@ -180,49 +183,49 @@ impl Client {
         call.send(object_request(bucket, "", operation)).await?;
         // The gateway stores nothing until it has all descriptors and all bodies. So if the
         // connection breaks before the bodies are sent, no object has changed.
-        for descriptors in split_into_messages(descriptors) {
+        for message_descriptors in split_into_messages(descriptors) {
             let message = ToGateway::WriteItems {
-                id: call.request_id,
-                items: descriptors,
+                request_id: call.request_id,
+                items: message_descriptors,
             };
             let send_result = call.send_followup(&message).await;
-            send_result.map_err(|_| Failure::connection_broken(bodies.is_none()))?;
+            send_result.map_err(|_| Failure::connection_broken(unsent_bodies.is_none()))?;
         }
         let protocol_failure = || Failure {
             may_have_applied: true,
             ..unexpected_response()
         };
-        let mut results = Vec::with_capacity(item_count);
+        let mut item_results = Vec::with_capacity(item_count);
         let reply = loop {
             match call
                 .next_event(self.response_timeout(PUT_MANY_BYTES_MAX))
                 .await
             {
                 RequestEvent::ChunkDestination(chunk_index, remote_buffer) => {
-                    let bodies = bodies.take().ok_or_else(protocol_failure)?;
+                    let bodies = unsent_bodies.take().ok_or_else(protocol_failure)?;
                     let write_result = call
                         .write_chunk(bodies.freeze(), remote_buffer, chunk_index)
                         .await;
                     write_result.map_err(|_| Failure::connection_broken(true))?;
                 }
-                RequestEvent::ItemResults(next_results) if results.len() < item_count => {
-                    results.extend(next_results);
+                RequestEvent::ItemResults(next_results) if item_results.len() < item_count => {
+                    item_results.extend(next_results);
                 }
                 RequestEvent::Reply(reply) => break reply,
                 RequestEvent::Broken(_) => {
-                    return Err(Failure::connection_broken(bodies.is_none()));
+                    return Err(Failure::connection_broken(unsent_bodies.is_none()));
                 }
                 _ => return Err(protocol_failure()),
             }
         };
-        if reply.result? != Response::BatchDone || results.len() != item_count {
+        if reply.result? != Response::BatchDone || item_results.len() != item_count {
             return Err(protocol_failure());
         }
         let served = Served {
             carrier: link.transport_name().to_owned(),
             fabric: reply.node_transport,
         };
-        let results = results.into_iter().map(|item| match item.result? {
+        let results = item_results.into_iter().map(|item| match item.result? {
             Response::Stored { etag, checksums } => Ok(Stored {
                 etag,
                 checksums,

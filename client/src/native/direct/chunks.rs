@@ -22,9 +22,9 @@ struct GrantedChunk {
 }
 
 pub(super) struct ChunkedBuffer {
-    parts: BufferParts,
+    buffer_parts: BufferParts,
     /// The range of the buffer that receives the data.
-    range: Range<usize>,
+    destination_range: Range<usize>,
     /// The chunks that are currently granted, keyed by their offset within `range`.
     granted_chunks: BTreeMap<u64, GrantedChunk>,
     verified_bytes: usize,
@@ -32,10 +32,10 @@ pub(super) struct ChunkedBuffer {
 }
 
 impl ChunkedBuffer {
-    pub(super) fn new(buffer: Buffer, range: Range<usize>) -> Self {
+    pub(super) fn new(buffer: Buffer, destination_range: Range<usize>) -> Self {
         Self {
-            parts: BufferParts::new(buffer),
-            range,
+            buffer_parts: BufferParts::new(buffer),
+            destination_range,
             granted_chunks: BTreeMap::new(),
             verified_bytes: 0,
             verified_end_offset: 0,
@@ -45,7 +45,7 @@ impl ChunkedBuffer {
     /// Grants a chunk to its assigned node, after revoking any earlier grant of the chunk. Falls
     /// back to granting it to the gateway if no node is assigned, the node is not connected, or
     /// granting to the node fails.
-    pub(super) async fn grant(
+    pub(super) async fn grant_chunk(
         &mut self,
         chunk: Chunk,
         gateway_link: &Link,
@@ -62,24 +62,24 @@ impl ChunkedBuffer {
             let connection = &node_link.connection;
             match connection.grant_write(chunk_buffer, full_range.clone(), GRANT_TTL) {
                 Ok(grant) => {
-                    let (connection_id, remote, node_id) =
+                    let (connection_id, remote_buffer, node_id) =
                         (node_link.connection_id, grant.remote(), chunk.node);
                     self.granted_chunks
                         .insert(chunk.offset, GrantedChunk { grant, node_id });
                     return Ok(ChunkGrant::Node {
                         connection_id,
-                        remote,
+                        remote: remote_buffer,
                     });
                 }
-                Err(rejection) => chunk_buffer = rejection.buffer,
+                Err(grant_failure) => chunk_buffer = grant_failure.buffer,
             }
         }
         let grant = gateway_link
             .core
             .connection
             .grant_write(chunk_buffer, full_range, GRANT_TTL);
-        let grant = grant.map_err(|rejection| rejection.error)?;
-        let remote = grant.remote();
+        let grant = grant.map_err(|grant_failure| grant_failure.error)?;
+        let remote_buffer = grant.remote();
         self.granted_chunks.insert(
             chunk.offset,
             GrantedChunk {
@@ -87,36 +87,34 @@ impl ChunkedBuffer {
                 node_id: None,
             },
         );
-        Ok(ChunkGrant::Gateway(remote))
+        Ok(ChunkGrant::Gateway(remote_buffer))
     }
 
     fn take_buffer_for_chunk(&mut self, chunk: Chunk) -> Option<Buffer> {
         let offset = usize::try_from(chunk.offset).ok()?;
-        let start = self.range.start.checked_add(offset)?;
+        let start = self.destination_range.start.checked_add(offset)?;
         let end = start.checked_add(chunk.bytes as usize)?;
-        (end <= self.range.end).then(|| self.parts.take(start..end))?
+        (end <= self.destination_range.end).then(|| self.buffer_parts.take(start..end))?
     }
 
     /// Revokes the grants of consecutive chunks, starting at `offset`, and verifies each chunk's
-    /// data. `digests` holds the expected digest of each chunk.
+    /// data. `expected_digests` holds the expected digest of each chunk.
     pub(super) async fn revoke_and_verify(
         &mut self,
         mut offset: u64,
-        digests: Vec<[u8; 32]>,
+        expected_digests: Vec<[u8; 32]>,
         gateway_link: &Link,
         node_links: &NodeLinks,
     ) -> Result<(), Failure> {
-        for digest in digests {
+        for expected_digest in expected_digests {
             let granted_chunk = self.granted_chunks.remove(&offset);
-            let GrantedChunk {
-                grant,
-                node_id: node,
-            } = granted_chunk.ok_or_else(unexpected_response)?;
+            let GrantedChunk { grant, node_id } = granted_chunk.ok_or_else(unexpected_response)?;
             let data = grant.seal().await;
-            if gateway_link.digest_kind.digest(&data).await != digest {
+            if gateway_link.digest_kind.digest(&data).await != expected_digest {
                 // Avoid this node for a while. When the read is retried, the gateway then sends the
                 // node's chunks itself.
-                node.into_iter()
+                node_id
+                    .into_iter()
                     .for_each(|node| node_links.disconnect_and_back_off(node));
                 return Err(Failure::not_applied(Error::Corrupt));
             }
@@ -146,6 +144,6 @@ impl ChunkedBuffer {
         for chunk in self.granted_chunks.into_values() {
             drop(chunk.grant.seal().await);
         }
-        self.parts.join()
+        self.buffer_parts.join()
     }
 }

@@ -42,28 +42,28 @@ pub(super) struct ReadResponse {
 pub(super) struct ReadVerifier(Option<usize>);
 
 impl ReadVerifier {
-    /// Verifies the received `data`. `digest` is the digest from the gateway's response.
+    /// Verifies the received `data`. `expected_digest` is the digest from the gateway's response.
     pub(super) async fn verify(
         self,
         link: &Link,
         data: &[u8],
-        digest: [u8; 32],
+        expected_digest: [u8; 32],
     ) -> Result<(), Failure> {
         match self.0 {
             Some(verified_bytes) if verified_bytes == data.len() => Ok(()),
             Some(_) => Err(unexpected_response()),
-            None if link.digest_kind.digest(data).await == digest => Ok(()),
+            None if link.digest_kind.digest(data).await == expected_digest => Ok(()),
             None => Err(Failure::not_applied(Error::Corrupt)),
         }
     }
 }
 
 /// Sends a read request, and waits for the response. `grant` gives the gateway write access to
-/// `range` of the destination buffer. Also returns that buffer, unless it could not be reclaimed.
+/// `destination_range` of the destination buffer. Also returns that buffer, unless it could not be reclaimed.
 pub(super) async fn read(
     link: &Arc<Link>,
     request: Request,
-    (grant, range): (Grant, Range<usize>),
+    (grant, destination_range): (Grant, Range<usize>),
     response_timeout: Duration,
 ) -> (Option<Buffer>, Result<ReadResponse, Failure>) {
     let grants = RequestGrants {
@@ -77,11 +77,11 @@ pub(super) async fn read(
         }
     };
     let node_links = link.core.node_links.as_ref();
-    let node_links =
-        node_links.filter(|node_links| node_links.should_request_direct_read(range.len()));
+    let node_links = node_links
+        .filter(|node_links| node_links.should_request_direct_read(destination_range.len()));
     let message = match node_links {
         Some(_) => ToGateway::DirectRequest {
-            id: call.request_id,
+            request_id: call.request_id,
             request,
         },
         None => call.build_message(request),
@@ -94,22 +94,22 @@ pub(super) async fn read(
         let reply = call.wait_for_reply(response_timeout).await;
         return finish_read(link, reply, None).await;
     };
-    let direct_read = DirectRead {
+    let direct_read = DirectReadAttempt {
         call,
         link: link.clone(),
         node_links: node_links.clone(),
-        range,
+        destination_range,
         response_timeout,
         chunked_buffer: None,
         is_gateway_awaiting_grants: false,
         failure: None,
     };
-    let mut guard = CancelOnDrop(Some(Box::new(direct_read)));
-    let reply = match &mut guard.0 {
+    let mut cancel_guard = CancelOnDrop(Some(Box::new(direct_read)));
+    let reply = match &mut cancel_guard.0 {
         Some(direct_read) => Box::pin(direct_read.receive_until_reply()).await,
         None => Err(RequestGrants::default()),
     };
-    let (chunked_buffer, failure) = guard
+    let (chunked_buffer, failure) = cancel_guard
         .0
         .take()
         .map_or((None, None), |read| (read.chunked_buffer, read.failure));
@@ -153,11 +153,11 @@ async fn finish_read(
 
 /// A read in progress, for which the client has requested a direct read. The gateway may still send
 /// the data itself.
-struct DirectRead {
+struct DirectReadAttempt {
     call: Call,
     link: Arc<Link>,
     node_links: Arc<NodeLinks>,
-    range: Range<usize>,
+    destination_range: Range<usize>,
     response_timeout: Duration,
     /// The destination, split into chunks. `None` until the gateway first assigns chunks to nodes.
     chunked_buffer: Option<ChunkedBuffer>,
@@ -169,7 +169,7 @@ struct DirectRead {
     failure: Option<Failure>,
 }
 
-impl DirectRead {
+impl DirectReadAttempt {
     /// Handles the gateway's messages until its final response. If the connection dies first,
     /// returns the request's grants as the error.
     async fn receive_until_reply(&mut self) -> Result<Reply, RequestGrants> {
@@ -182,9 +182,9 @@ impl DirectRead {
             let result = match self.call.next_event(self.response_timeout).await {
                 RequestEvent::Reply(reply) => return Ok(*reply),
                 RequestEvent::Broken(grants) => return Err(grants),
-                RequestEvent::Assigned(chunks) => self.on_assigned(chunks).await,
-                RequestEvent::Delivered(offset, digests) => {
-                    self.on_delivered(offset, digests).await
+                RequestEvent::ChunksAssigned(chunks) => self.grant_assigned_chunks(chunks).await,
+                RequestEvent::ChunksDelivered(offset, digests) => {
+                    self.verify_delivered_chunks(offset, digests).await
                 }
                 _ => Ok(()),
             };
@@ -192,14 +192,14 @@ impl DirectRead {
         }
     }
 
-    async fn on_assigned(&mut self, chunks: Vec<Chunk>) -> Result<(), Failure> {
+    async fn grant_assigned_chunks(&mut self, chunks: Vec<Chunk>) -> Result<(), Failure> {
         self.is_gateway_awaiting_grants = true;
         if self.failure.is_some() {
             return Ok(());
         }
         if let Some(grant) = self.call.take_write_grant() {
             let buffer = grant.seal().await.into_buffer();
-            self.chunked_buffer = Some(ChunkedBuffer::new(buffer, self.range.clone()));
+            self.chunked_buffer = Some(ChunkedBuffer::new(buffer, self.destination_range.clone()));
         }
         // If there is no buffer, the request has already ended. The next event reports why.
         let Some(buffer) = &mut self.chunked_buffer else {
@@ -207,15 +207,23 @@ impl DirectRead {
         };
         let node_ids = chunks.iter().filter_map(|chunk| chunk.node).collect();
         self.node_links.connect(node_ids).await;
-        let mut grants = Vec::with_capacity(chunks.len());
+        let mut chunk_grants = Vec::with_capacity(chunks.len());
         for chunk in chunks {
-            grants.push(buffer.grant(chunk, &self.link, &self.node_links).await?);
+            chunk_grants.push(
+                buffer
+                    .grant_chunk(chunk, &self.link, &self.node_links)
+                    .await?,
+            );
         }
-        self.send_grants(grants).await;
+        self.send_grants(chunk_grants).await;
         Ok(())
     }
 
-    async fn on_delivered(&mut self, offset: u64, digests: Vec<[u8; 32]>) -> Result<(), Failure> {
+    async fn verify_delivered_chunks(
+        &mut self,
+        offset: u64,
+        expected_digests: Vec<[u8; 32]>,
+    ) -> Result<(), Failure> {
         if self.failure.is_some() {
             return Ok(());
         }
@@ -224,35 +232,38 @@ impl DirectRead {
             .as_mut()
             .ok_or_else(unexpected_response)?;
         buffer
-            .revoke_and_verify(offset, digests, &self.link, &self.node_links)
+            .revoke_and_verify(offset, expected_digests, &self.link, &self.node_links)
             .await
     }
 
-    async fn send_grants(&mut self, grants: Vec<ChunkGrant>) {
-        let id = self.call.request_id;
+    async fn send_grants(&mut self, chunk_grants: Vec<ChunkGrant>) {
+        let request_id = self.call.request_id;
         // Ignore a send error: the next event reports the broken connection.
         let _ = self
             .call
-            .send_followup(&ToGateway::Grants { id, grants })
+            .send_followup(&ToGateway::Grants {
+                request_id,
+                grants: chunk_grants,
+            })
             .await;
         self.is_gateway_awaiting_grants = false;
     }
 }
 
 /// Cancels a read whose future is dropped before the gateway's final response.
-struct CancelOnDrop(Option<Box<DirectRead>>);
+struct CancelOnDrop(Option<Box<DirectReadAttempt>>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        let Some(mut read) = self.0.take() else {
+        let Some(mut direct_read) = self.0.take() else {
             return;
         };
-        if let Some(buffer) = &mut read.chunked_buffer {
+        if let Some(buffer) = &mut direct_read.chunked_buffer {
             buffer.revoke_node_grants();
         }
-        read.failure = Some(Failure::connection_broken(false));
+        direct_read.failure = Some(Failure::connection_broken(false));
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { drop(read.receive_until_reply().await) });
+            runtime.spawn(async move { drop(direct_read.receive_until_reply().await) });
         }
     }
 }

@@ -22,7 +22,7 @@ use tenfour_types::native::{
 };
 
 /// The result of opening one object in a batch.
-pub(super) type OpenedItem = Result<(SessionPin, ObjectInfo), Failure>;
+pub(super) type OpenItemResult = Result<(SessionPin, ObjectInfo), Failure>;
 
 pub(super) enum Binding {
     Pinned(SessionPin),
@@ -76,7 +76,7 @@ impl Binding {
             .append_to(bucket);
         let bucket_with_selector = &*bucket_with_selector;
         let attempt_once = |route| async move {
-            let (head, is_http) = match route {
+            let (head_response, is_http) = match route {
                 Route::Http(http) => (http.head(bucket_with_selector, key, options).await?, true),
                 Route::Rdma(link) => {
                     let bucket_with_open_selector =
@@ -96,12 +96,12 @@ impl Binding {
                                 &failure.error,
                             ) => {}
                         result => {
-                            return result
-                                .map(|(open_future, object)| (Self::Pinned(open_future), object));
+                            return result.map(|(pin, object)| (Self::Pinned(pin), object));
                         }
                     }
-                    let head = client.head_over_rdma(&link, bucket_with_selector, key, options);
-                    (head.await?, false)
+                    let head_future =
+                        client.head_over_rdma(&link, bucket_with_selector, key, options);
+                    (head_future.await?, false)
                 }
             };
             let bucket_with_selector = bucket_with_selector.to_owned();
@@ -110,7 +110,7 @@ impl Binding {
                     bucket_with_selector,
                     is_http,
                 },
-                head.object,
+                head_response.object,
             ))
         };
         let mut retry_state = RetryState::new(client, RetrySafety::ReadOnly);
@@ -172,7 +172,7 @@ impl SessionPin {
         client: Client,
         bucket: String,
         keys: Vec<String>,
-    ) -> Result<Option<Vec<OpenedItem>>, Failure> {
+    ) -> Result<Option<Vec<OpenItemResult>>, Failure> {
         let Route::Rdma(link) = client.choose_route().await? else {
             return Ok(None);
         };
@@ -195,7 +195,7 @@ impl SessionPin {
             .await?;
         for items in messages {
             let message = ToGateway::ReadItems {
-                id: call.request_id,
+                request_id: call.request_id,
                 items,
             };
             // A failed send means that the connection is broken. The loop below then receives
@@ -231,13 +231,17 @@ impl SessionPin {
         (bucket, key): (&str, String),
         response: Response,
     ) -> Result<(Self, ObjectInfo), Failure> {
-        let Response::Opened { handle, object } = response else {
+        let Response::Opened {
+            handle: handle_id,
+            object,
+        } = response
+        else {
             return Err(unexpected_response());
         };
-        let bucket_with_selector = VersionSelector::Handle(handle).append_to(bucket);
+        let bucket_with_selector = VersionSelector::Handle(handle_id).append_to(bucket);
         let pin = Self {
             link,
-            handle_id: handle,
+            handle_id,
             bucket_with_selector,
             key,
             is_closed: AtomicBool::new(false),
@@ -249,7 +253,7 @@ impl SessionPin {
 
     /// Returns a future that sends `operation` for this handle and waits for the response. The
     /// future does not borrow the pin.
-    pub(super) fn send(
+    pub(super) fn send_operation(
         &self,
         operation: HandleOperation,
         timeout: Duration,
@@ -285,7 +289,7 @@ impl SessionPin {
             .lock_state()
             .loaded_copies
             .remove(&self.handle_id);
-        let close_request = self.send(HandleOperation::Close, self.close_timeout);
+        let close_request = self.send_operation(HandleOperation::Close, self.close_timeout);
         Some(self.runtime.spawn(async move {
             if let Err(Failure { error, .. }) = close_request.await {
                 tracing::debug!(%error, "failed to close an object handle; the gateway will release it when the session ends");

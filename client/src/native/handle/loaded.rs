@@ -24,7 +24,7 @@ use tenfour_types::native::{HandleOperation, Response};
 use tokio::sync::oneshot;
 
 /// Maximum size of one RDMA READ.
-const READ_BYTES_MAX: usize = 1 << 20;
+const RDMA_READ_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of RDMA READs in flight while reading one range.
 const READS_IN_FLIGHT_MAX: usize = 4;
 /// Data from the mapping is copied and checksummed in chunks of this size, so that each chunk stays
@@ -53,7 +53,7 @@ impl LoadedCopy {
     pub(super) async fn load(
         client: &Client,
         pin: &SessionPin,
-        size: u64,
+        object_size: u64,
         options: &OpenOptions,
         unmap_signal: oneshot::Sender<()>,
     ) -> Result<Self, Error> {
@@ -79,49 +79,53 @@ impl LoadedCopy {
             };
             state.loaded_copies.insert(pin.handle_id, guard);
         }
-        let timeout = client.response_timeout(size as usize);
-        let response = pin.send(HandleOperation::Load, timeout).await?;
+        let timeout = client.response_timeout(object_size as usize);
+        let response = pin.send_operation(HandleOperation::Load, timeout).await?;
         let Response::Loaded { kind, seed, access } = response else {
             return Err(unexpected_response().into());
         };
-        let (size, table_bytes) = (size as usize, kind.table_bytes(size as usize));
+        let (object_size, table_bytes) =
+            (object_size as usize, kind.table_bytes(object_size as usize));
         let (access_path, table_entries) = match access {
             LoadedObjectAccess::Mapped { token, bytes } => {
-                let mapping = connection.map_export(token, bytes as usize).await;
-                let mut data = mapping.map_err(unavailable_error)?;
-                if kind != BlockChecksumKind::Crc64 || data.len() < size + table_bytes {
+                let map_result = connection.map_export(token, bytes as usize).await;
+                let mut data = map_result.map_err(unavailable_error)?;
+                if kind != BlockChecksumKind::Crc64 || data.len() < object_size + table_bytes {
                     return Err(unexpected_response().into());
                 }
-                let entries = data.split_off(size).slice(..table_bytes);
-                (Source::Mapped(data), entries)
+                let checksum_entries = data.split_off(object_size).slice(..table_bytes);
+                (Source::Mapped(data), checksum_entries)
             }
             LoadedObjectAccess::Granted {
                 data,
-                table_grants: table,
+                table_grants,
                 table_digest,
             } => {
-                let mut entries = Vec::with_capacity(table_bytes);
+                let mut checksum_entries = Vec::with_capacity(table_bytes);
                 rdma_read_granted_range(
                     (connection, &*is_withdrawn),
-                    &table,
+                    &table_grants,
                     0..table_bytes,
                     |_, chunk| {
-                        entries.extend_from_slice(chunk);
+                        checksum_entries.extend_from_slice(chunk);
                     },
                 )
                 .await
                 .ok_or(Error::Broken)?;
-                if link.digest_kind.digest(&entries).await != table_digest {
+                if link.digest_kind.digest(&checksum_entries).await != table_digest {
                     return Err(Error::Corrupt);
                 }
-                (Source::Granted(link.core.clone(), data), entries.into())
+                (
+                    Source::Granted(link.core.clone(), data),
+                    checksum_entries.into(),
+                )
             }
         };
         Ok(Self {
             checksum_table: BlockChecksumTable {
                 kind,
                 seed,
-                size,
+                size: object_size,
                 entries: table_entries,
             },
             access_path,
@@ -153,7 +157,7 @@ impl LoadedCopy {
 
     /// Copies from the mapping at `offset` into `destination`. The range must lie within the
     /// object. Returns whether the data matches its checksums, or `None` if the copy is not mapped.
-    pub(super) fn copy_mapped(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
+    pub(super) fn read_from_mapping(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
         let data = self.mapping()?;
         let range = offset as usize..offset as usize + destination.len();
         let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
@@ -172,7 +176,7 @@ impl LoadedCopy {
 
     /// Returns `range` of the mapping, and whether it matches its checksums. The range must lie
     /// within the object. Returns `None` if the copy is not mapped.
-    pub(super) fn view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
+    pub(super) fn verified_view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
         let data = self.mapping()?;
         let range = range.start as usize..range.end as usize;
         let block_aligned_range = self.checksum_table.align_to_blocks(range.clone());
@@ -185,7 +189,7 @@ impl LoadedCopy {
     /// Reads from `offset` into `destination` with RDMA READs. The range must lie within the
     /// object. Returns whether the data matches its checksums, or `None` if it could not be read.
     pub(super) async fn read_remote(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
-        let Source::Granted(link, grants) = &self.access_path else {
+        let Source::Granted(link_core, grants) = &self.access_path else {
             return None;
         };
         let range = offset as usize..offset as usize + destination.len();
@@ -198,7 +202,7 @@ impl LoadedCopy {
             destination[start - range.start..end - range.start]
                 .copy_from_slice(&chunk[start - position..end - position]);
         };
-        let connection_and_withdrawn_flag = (&link.connection, &*self.is_withdrawn);
+        let connection_and_withdrawn_flag = (&link_core.connection, &*self.is_withdrawn);
         rdma_read_granted_range(
             connection_and_withdrawn_flag,
             grants,
@@ -222,29 +226,32 @@ async fn rdma_read_granted_range(
     mut consume: impl FnMut(usize, &[u8]),
 ) -> Option<()> {
     let pool = connection.pool();
-    let (mut position, mut reads) = (range.start, VecDeque::new());
+    let (mut position, mut reads_in_flight) = (range.start, VecDeque::new());
     loop {
-        while position < range.end && reads.len() < READS_IN_FLIGHT_MAX {
+        while position < range.end && reads_in_flight.len() < READS_IN_FLIGHT_MAX {
             let offset_in_grant = position % BYTES_PER_READ_GRANT;
             let length = (range.end - position)
                 .min(BYTES_PER_READ_GRANT - offset_in_grant)
-                .min(READ_BYTES_MAX.min(pool.capacity_bytes()));
+                .min(RDMA_READ_BYTES_MAX.min(pool.capacity_bytes()));
             // Wait for pool memory only if this call holds no buffers. Otherwise it could deadlock
             // with other reads.
             let buffer = match pool.try_lease(length) {
                 Some(buffer) => buffer,
-                None if reads.is_empty() => pool.lease(length).await.ok()?,
+                None if reads_in_flight.is_empty() => pool.lease(length).await.ok()?,
                 None => break,
             };
             if is_withdrawn.load(Ordering::Acquire) {
                 return None;
             }
             let grant = grants.get(position / BYTES_PER_READ_GRANT)?;
-            let source = grant.subrange(offset_in_grant as u32, length as u32)?;
-            reads.push_back((position, connection.post_read(buffer, source).await.ok()?));
+            let remote_range = grant.subrange(offset_in_grant as u32, length as u32)?;
+            reads_in_flight.push_back((
+                position,
+                connection.post_read(buffer, remote_range).await.ok()?,
+            ));
             position += length;
         }
-        let Some((offset, completion)) = reads.pop_front() else {
+        let Some((offset, completion)) = reads_in_flight.pop_front() else {
             return Some(());
         };
         consume(offset, &completion.await.ok()?);

@@ -2,7 +2,7 @@
 //! to a gateway session, which keeps the version readable. If that session ends, the handle reopens
 //! the same version and gets a new binding.
 
-use super::binding::{Binding, OpenedItem, SessionPin, is_version_gone};
+use super::binding::{Binding, OpenItemResult, SessionPin, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
 use crate::native::{Client, Error, ListOptions};
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 /// Maximum number of objects that one `open_many` call opens or loads concurrently. It is half of a
 /// connection's limit on requests in flight, which leaves the other half for other calls.
-const CONCURRENT_OPENS: usize = native::REQUESTS_MAX / 2;
+const CONCURRENT_OPENS_MAX: usize = native::OUTSTANDING_REQUESTS_MAX / 2;
 
 /// Options for opening objects.
 #[derive(Clone, Debug, Default)]
@@ -44,8 +44,11 @@ impl Client {
         options: &OpenOptions,
     ) -> Result<ObjectHandle, Error> {
         let version_id = options.version.as_deref();
-        let opened = Binding::open(self, (bucket, key), version_id, Conditions::default()).await?;
-        Ok(self.finish_opening((bucket, key), opened, options).await)
+        let binding_and_object =
+            Binding::open(self, (bucket, key), version_id, Conditions::default()).await?;
+        Ok(self
+            .finish_opening((bucket, key), binding_and_object, options)
+            .await)
     }
 
     /// Creates the handle. If `options.one_sided` is set, also asks the gateway to load the object.
@@ -65,7 +68,7 @@ impl Client {
                 binding: RwLock::new(Some(Arc::new(binding))),
                 reopen_lock: tokio::sync::Mutex::default(),
                 load_lock: tokio::sync::Mutex::default(),
-                load_requested: AtomicBool::new(false),
+                was_load_requested: AtomicBool::new(false),
                 gateway_copy: RwLock::default(),
                 reload_at: RwLock::default(),
                 checksum_mismatch_count: AtomicU64::new(0),
@@ -115,23 +118,23 @@ impl Client {
         &self,
         bucket: &str,
         keys: &[String],
-        batch_results: Vec<OpenedItem>,
+        batch_results: Vec<OpenItemResult>,
         options: &OpenOptions,
     ) -> Vec<Result<ObjectHandle, Error>> {
         let mut results = vec![Err(Error::Broken); keys.len()];
         let (mut tasks, mut batch_results, mut next_index) =
             (JoinSet::new(), batch_results.into_iter(), 0);
         loop {
-            while tasks.len() < CONCURRENT_OPENS && next_index < keys.len() {
+            while tasks.len() < CONCURRENT_OPENS_MAX && next_index < keys.len() {
                 let (client, options, index) = (self.clone(), options.clone(), next_index);
                 let (bucket, key, batch_result) =
                     (bucket.to_owned(), keys[index].clone(), batch_results.next());
                 tasks.spawn(async move {
                     let result = match batch_result {
                         Some(Ok((pin, object))) => {
-                            let opened = (Binding::Pinned(pin), object);
+                            let binding_and_object = (Binding::Pinned(pin), object);
                             Ok(client
-                                .finish_opening((&bucket, &key), opened, &options)
+                                .finish_opening((&bucket, &key), binding_and_object, &options)
                                 .await)
                         }
                         Some(Err(failure)) if !failure.error.is_retryable() => Err(failure.error),
@@ -222,7 +225,7 @@ impl ObjectHandle {
         }
         replace_locked(&inner.gateway_copy, None);
         let bucket_and_key = (self.bucket(), self.key());
-        let open = |version_id| {
+        let open_version = |version_id| {
             Binding::open(
                 &inner.client,
                 bucket_and_key,
@@ -232,12 +235,12 @@ impl ObjectHandle {
         };
         // Opening by version id needs the `s3:GetObjectVersion` permission. So if the caller gave
         // no version id, first try the current version, on condition that its ETag is unchanged.
-        let mut result = open(inner.options.version.as_deref()).await;
+        let mut result = open_version(inner.options.version.as_deref()).await;
         if result.as_ref().is_err_and(is_version_gone)
             && inner.options.version.is_none()
             && let Some(version_id) = inner.object.version_id()
         {
-            result = open(Some(version_id)).await;
+            result = open_version(Some(version_id)).await;
             if result.as_ref().is_err_and(is_access_denied) {
                 let message = format!(
                     "Cannot reopen {}: the opened version is no longer current, and opening it by \
@@ -252,7 +255,7 @@ impl ObjectHandle {
         if let Some(current_binding) = &mut *binding_guard.unwrap_or_else(PoisonError::into_inner) {
             *current_binding = Arc::new(binding);
         }
-        if inner.load_requested.load(Ordering::Relaxed) {
+        if inner.was_load_requested.load(Ordering::Relaxed) {
             tokio::spawn(self.clone().load_if_possible());
         }
         Ok(())

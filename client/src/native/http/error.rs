@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_down_is_retryable() {
+    fn slow_down_is_retryable_and_has_no_effect() {
         let failure = classify_http_error(
             ClientError::Status {
                 status: StatusCode::SERVICE_UNAVAILABLE,

@@ -59,7 +59,7 @@ const ATTRIBUTE_REQUEST_HEADERS: [&str; 9] = [
     "x-amz-server-side-encryption-bucket-key-enabled",
 ];
 
-pub(super) const fn checksum_name(kind: ChecksumKind) -> &'static str {
+pub(super) const fn checksum_algorithm_name(kind: ChecksumKind) -> &'static str {
     match kind {
         ChecksumKind::Crc32 => "crc32",
         ChecksumKind::Crc32c => "crc32c",
@@ -82,10 +82,10 @@ pub(super) fn checksum_type_name(is_full_object: bool) -> &'static str {
 }
 
 pub(super) fn checksum_header_name(kind: ChecksumKind) -> String {
-    format!("x-amz-checksum-{}", checksum_name(kind))
+    format!("x-amz-checksum-{}", checksum_algorithm_name(kind))
 }
 
-fn quote_etags(etags: &[ETag]) -> String {
+fn format_etag_list(etags: &[ETag]) -> String {
     etags
         .iter()
         .map(|etag| format!("\"{etag}\""))
@@ -99,7 +99,7 @@ pub(super) fn precondition_header(precondition: &Precondition) -> Option<(String
         Precondition::None => None,
         Precondition::Absent => header("if-none-match", "*".to_owned()),
         Precondition::Present => header("if-match", "*".to_owned()),
-        Precondition::Match(etags) => header("if-match", quote_etags(etags)),
+        Precondition::Match(etags) => header("if-match", format_etag_list(etags)),
     }
 }
 
@@ -118,12 +118,12 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
     } = &options.conditions;
     let format_etag_condition = |etag_condition: &Tag| match etag_condition {
         Tag::Any => "*".to_owned(),
-        Tag::OneOf(etags) => quote_etags(etags),
+        Tag::OneOf(etags) => format_etag_list(etags),
     };
     // Clamp positions, because the gateway ignores a `Range` header with a position above
     // `i64::MAX`.
     let clamp_to_i64 = |position: u64| position.min(i64::MAX.unsigned_abs());
-    let range = match options.range {
+    let range_header = match options.range {
         Range::All | Range::Part(_) => None,
         Range::From(start, None) => Some(format!("bytes={}-", clamp_to_i64(start))),
         Range::From(start, Some(end)) if start < end => Some(format!(
@@ -145,7 +145,7 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
     });
     let headers = [
         (CHECKSUM_MODE_HEADER, Some("ENABLED".to_owned())),
-        ("range", range),
+        ("range", range_header),
         ("if-match", if_match.as_ref().map(format_etag_condition)),
         (
             "if-none-match",
@@ -219,7 +219,7 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
     let content_length: u64 = header_value("content-length")
         .and_then(|text| text.parse().ok())
         .ok_or_else(unexpected_response)?;
-    let (range, size) = match header_value("content-range") {
+    let (range, object_size) = match header_value("content-range") {
         None => ((0, content_length), content_length),
         Some(text) => parse_content_range(text).ok_or_else(unexpected_response)?,
     };
@@ -234,7 +234,7 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
     let returned_headers =
         returned_headers.map(|(name, value)| (name.to_string(), decode_value(value.as_bytes())));
     let object = ObjectInfo {
-        size,
+        size: object_size,
         etag: etag_from_headers(headers).ok_or_else(unexpected_response)?,
         modified_ms: header_value("last-modified")
             .and_then(parse_http_date_ms)
@@ -249,18 +249,18 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
 /// Decodes a non-ASCII metadata value. S3 returns such a value as one RFC 2047 encoded word, such
 /// as `=?UTF-8?B?w6Q=?=`.
 fn decode_rfc2047(value: &[u8]) -> Option<String> {
-    let encoded = value.strip_prefix(b"=?UTF-8?B?")?.strip_suffix(b"?=")?;
-    String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
+    let base64_text = value.strip_prefix(b"=?UTF-8?B?")?.strip_suffix(b"?=")?;
+    String::from_utf8(STANDARD.decode(base64_text).ok()?).ok()
 }
 
 /// Parses a `Content-Range` such as `bytes 2-4/10` into a half-open range and the object size.
 fn parse_content_range(text: &str) -> Option<((u64, u64), u64)> {
-    let (bounds, size) = text.strip_prefix("bytes ")?.split_once('/')?;
+    let (bounds, object_size) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = bounds.split_once('-')?;
     let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
     Some((
         (first, last.checked_add(1).filter(|end| *end >= first)?),
-        size.parse().ok()?,
+        object_size.parse().ok()?,
     ))
 }
 
@@ -272,7 +272,7 @@ pub(super) fn etag_from_headers(headers: &HeaderMap) -> Option<ETag> {
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let text = text.trim_matches('"');
     let (hex_digits, part_count) = match text.split_once('-') {
-        Some((digits, parts)) => (digits, Some(parts.parse().ok()?)),
+        Some((digits, part_count_text)) => (digits, Some(part_count_text.parse().ok()?)),
         None => (text, None),
     };
     if hex_digits.len() != 32 || !hex_digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
@@ -300,7 +300,7 @@ pub(super) fn checksums_from_headers(headers: &HeaderMap) -> Vec<Checksum> {
 
 pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
     let (value, part_count) = match text.split_once('-') {
-        Some((value, parts)) => (value, Some(parts.parse().ok()?)),
+        Some((value, part_count_text)) => (value, Some(part_count_text.parse().ok()?)),
         None => (text, None),
     };
     Some(Checksum {
@@ -311,7 +311,7 @@ pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum>
 }
 
 const WEEKDAYS_STARTING_AT_EPOCH: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-const MONTHS: [&str; 12] = [
+const MONTH_NAMES: [&str; 12] = [
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 ];
 
@@ -326,7 +326,7 @@ fn format_http_date(unix_seconds: i64) -> String {
     let month = date_field(4..6)
         .parse::<usize>()
         .ok()
-        .and_then(|month| MONTHS.get(month.wrapping_sub(1)));
+        .and_then(|month| MONTH_NAMES.get(month.wrapping_sub(1)));
     let weekday = WEEKDAYS_STARTING_AT_EPOCH
         .get(usize::try_from(days_since_epoch.rem_euclid(7)).unwrap_or(0));
     let (weekday, month) = (
@@ -349,8 +349,8 @@ fn format_http_date(unix_seconds: i64) -> String {
 fn parse_http_date_ms(text: &str) -> Option<u64> {
     let mut words = text.split_whitespace().skip(1);
     let (day, month, year) = (words.next()?, words.next()?, words.next()?);
-    let month = MONTHS.iter().position(|name| *name == month)? + 1;
-    to_unix_ms(&format!("{year}{month:02}{day}"), words.next()?)
+    let month_number = MONTH_NAMES.iter().position(|name| *name == month)? + 1;
+    to_unix_ms(&format!("{year}{month_number:02}{day}"), words.next()?)
 }
 
 /// Parses a date such as `2026-11-28T03:04:05.678Z` into Unix milliseconds.
@@ -363,9 +363,9 @@ fn to_unix_ms(yyyymmdd: &str, time_of_day: &str) -> Option<u64> {
     let (hms, fraction) = time_of_day.split_once('.').unwrap_or((time_of_day, "0"));
     let mut fields = hms.split(':').map(|field| field.parse::<u64>().ok());
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
-    let ms: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
+    let millisecond: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
     let days_since_epoch = u64::try_from(parse_date_to_epoch_days(yyyymmdd)?).ok()?;
-    Some(((days_since_epoch * 24 + hour) * 3600 + minute * 60 + second) * 1000 + ms)
+    Some(((days_since_epoch * 24 + hour) * 3600 + minute * 60 + second) * 1000 + millisecond)
 }
 
 #[cfg(test)]

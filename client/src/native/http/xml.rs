@@ -2,13 +2,13 @@
 
 use super::headers::{parse_etag, parse_iso_date_ms};
 use crate::native::results::Bucket;
-use crate::xml::{check_root, element_text, elements, url_decode};
+use crate::xml::{check_root, element_contents, element_text, url_decode};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
 
 /// Returns an element's text, URL-decoded.
-fn url_decoded_text(xml: &str, name: &str) -> Option<String> {
-    url_decode(&element_text(xml, name)?)
+fn url_decoded_text(xml: &str, element_name: &str) -> Option<String> {
+    url_decode(&element_text(xml, element_name)?)
 }
 
 /// Parses a ListBuckets response.
@@ -24,7 +24,7 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
             created_ms,
         })
     };
-    elements(xml, "Bucket").map(parse_bucket).collect()
+    element_contents(xml, "Bucket").map(parse_bucket).collect()
 }
 
 /// Parses a ListObjectVersions response into entries and a continuation token.
@@ -35,7 +35,7 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
 pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (element_name, is_delete_marker) in [("Version", false), ("DeleteMarker", true)] {
-        for entry_xml in elements(xml, element_name) {
+        for entry_xml in element_contents(xml, element_name) {
             entries.push(VersionEntry::Version {
                 key: url_decoded_text(entry_xml, "Key")?,
                 version: element_text(entry_xml, "VersionId")?,
@@ -56,7 +56,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
             });
         }
     }
-    for prefix_xml in elements(xml, "CommonPrefixes") {
+    for prefix_xml in element_contents(xml, "CommonPrefixes") {
         entries.push(VersionEntry::CommonPrefix(url_decoded_text(
             prefix_xml, "Prefix",
         )?));
@@ -72,9 +72,9 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
     };
     entries.sort_by_cached_key(sort_key);
     let next_token = (element_text(xml, "IsTruncated")? == "true").then(|| {
-        let version_id = element_text(xml, "NextVersionIdMarker").unwrap_or_default();
+        let version_id_marker = element_text(xml, "NextVersionIdMarker").unwrap_or_default();
         Some(format!(
-            "{version_id} {}",
+            "{version_id_marker} {}",
             url_decoded_text(xml, "NextKeyMarker")?
         ))
     });
@@ -88,7 +88,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
 }
 
 /// Builds the body of a CompleteMultipartUpload request.
-pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
+pub(super) fn build_complete_upload_body(parts: &[NamedPart]) -> String {
     let mut xml = "<CompleteMultipartUpload>".to_owned();
     for NamedPart {
         number,
@@ -97,7 +97,8 @@ pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
     } in parts
     {
         let checksum_xml = checksum.as_ref().map(|checksum| {
-            let algorithm_name = super::headers::checksum_name(checksum.kind).to_uppercase();
+            let algorithm_name =
+                super::headers::checksum_algorithm_name(checksum.kind).to_uppercase();
             format!(
                 "<Checksum{algorithm_name}>{}</Checksum{algorithm_name}>",
                 super::headers::encode_base64(&checksum.value)
@@ -151,7 +152,7 @@ mod tests {
              </DeleteMarker><CommonPrefixes><Prefix>a/</Prefix></CommonPrefixes></ListVersionsResult>"
         );
         let (entries, next_token) = parse_versions(&xml).unwrap();
-        let summary: Vec<_> = entries
+        let entry_summaries: Vec<_> = entries
             .iter()
             .map(|entry| match entry {
                 VersionEntry::Version {
@@ -165,7 +166,7 @@ mod tests {
             })
             .collect();
         assert_eq!(
-            summary,
+            entry_summaries,
             [
                 ("a b", "2", true, 0),
                 ("a b", "1", false, 3),
@@ -186,7 +187,7 @@ mod tests {
             },
             checksum: None,
         };
-        let xml = complete_upload_body(&[part]);
+        let xml = build_complete_upload_body(&[part]);
         assert!(
             xml.contains("<PartNumber>3</PartNumber><ETag>\"abababab"),
             "{xml}"

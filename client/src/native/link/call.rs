@@ -33,13 +33,13 @@ impl Call {
             .as_ref()
             .filter(|_| request.takes_customer_key())
         {
-            Some(key) => ToGateway::RequestWithKey {
-                id: self.request_id,
+            Some(customer_key) => ToGateway::RequestWithKey {
+                request_id: self.request_id,
                 request,
-                key: key.clone(),
+                key: customer_key.clone(),
             },
             None => ToGateway::Request {
-                id: self.request_id,
+                request_id: self.request_id,
                 request,
             },
         }
@@ -56,7 +56,7 @@ impl Call {
         message: &ToGateway,
     ) -> Result<(), Failure> {
         self.link
-            .send(message)
+            .sign_and_send(message)
             .await
             .map_err(|error| self.to_send_failure(error))?;
         self.is_sent = true;
@@ -83,14 +83,14 @@ impl Call {
 
     /// Takes back the grants of a request that was not sent.
     pub(in crate::native) async fn reclaim_grants(mut self) -> RequestGrants {
-        let pending = self
+        let pending_request = self
             .link
             .core
             .lock_state()
-            .pending_by_id
+            .pending_requests
             .remove(&self.request_id);
-        match pending {
-            Some(pending) => pending.grants,
+        match pending_request {
+            Some(pending_request) => pending_request.grants,
             // The link's receive task has already removed the pending request, and will return its
             // grants in an event.
             None => loop {
@@ -110,7 +110,7 @@ impl Call {
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
         let mut state = self.link.core.lock_state();
         state
-            .pending_by_id
+            .pending_requests
             .get_mut(&self.request_id)?
             .grants
             .write_grant
@@ -123,23 +123,23 @@ impl Call {
         &self,
         message: &ToGateway,
     ) -> Result<(), OperationError> {
-        self.link.send(message).await
+        self.link.sign_and_send(message).await
     }
 
     /// Writes one chunk of a `PutMode::Push` PUT into the gateway's memory, and notifies the
     /// gateway.
     pub(in crate::native) async fn write_chunk(
         &self,
-        source: Frozen,
+        chunk_data: Frozen,
         remote_region: Remote,
         chunk_index: u32,
     ) -> Result<(), OperationError> {
         self.link
             .write_then_send(
-                source,
+                chunk_data,
                 remote_region,
                 &ToGateway::Written {
-                    id: self.request_id,
+                    request_id: self.request_id,
                     chunk_number: chunk_index,
                 },
             )
@@ -202,7 +202,7 @@ impl Drop for Call {
                 .link
                 .core
                 .lock_state()
-                .pending_by_id
+                .pending_requests
                 .remove(&self.request_id);
             // Dropping the grants deregisters memory, which is slow, so do it outside the lock.
             drop(pending_request);

@@ -21,7 +21,7 @@ pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting
 /// This ties the login to this connection. Fails if it detects a downgrade to plaintext.
 pub(super) fn transport_binding(
     connection: &Connection,
-    peer_greeting: &Greeting,
+    gateway_greeting: &Greeting,
 ) -> Result<TransportBinding, Error> {
     let (provider_name, channel_binding) = (
         connection.provider().to_string(),
@@ -31,7 +31,7 @@ pub(super) fn transport_binding(
         &provider_name,
         channel_binding,
         connection.requested_encryption(),
-        peer_greeting,
+        gateway_greeting,
     );
     transport_binding.ok_or(Error::Untrusted(
         "encryption was disabled by an intermediary (downgrade detected)",

@@ -22,20 +22,18 @@ pub(super) async fn run_receive_loop(core: Arc<LinkCore>, mut frame_verifier: Fr
     core.lock_state().loaded_copies.clear();
     core.node_links
         .iter()
-        .for_each(|node_links| node_links.close());
+        .for_each(|node_links| node_links.close_all());
     core.connection.close().await;
-    let pending_requests = std::mem::take(&mut core.lock_state().pending_by_id);
+    let pending_requests = std::mem::take(&mut core.lock_state().pending_requests);
     for (
         _,
         PendingRequest {
-            event_tx: events,
-            grants,
-            ..
+            event_tx, grants, ..
         },
     ) in pending_requests
     {
         // If the caller has stopped waiting, dropping the event releases the request's memory.
-        drop(events.send(RequestEvent::Broken(grants)));
+        drop(event_tx.send(RequestEvent::Broken(grants)));
     }
 }
 
@@ -58,48 +56,64 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
             }
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere {
-                id,
-                chunk_number: chunk,
+                request_id,
+                chunk_number: chunk_index,
                 remote,
             } => {
-                deliver_event(core, id, RequestEvent::ChunkDestination(chunk, remote));
+                deliver_event(
+                    core,
+                    request_id,
+                    RequestEvent::ChunkDestination(chunk_index, remote),
+                );
             }
-            ToClient::Entries { id, entries } => {
-                deliver_event(core, id, RequestEvent::Entries(entries));
-            }
-            ToClient::Versions { id, entries } => {
-                deliver_event(core, id, RequestEvent::Versions(entries));
-            }
-            ToClient::Withdrawn {
-                handle_ids: handles,
+            ToClient::Entries {
+                request_id,
+                entries,
             } => {
+                deliver_event(core, request_id, RequestEvent::ObjectEntries(entries));
+            }
+            ToClient::Versions {
+                request_id,
+                entries,
+            } => {
+                deliver_event(core, request_id, RequestEvent::VersionEntries(entries));
+            }
+            ToClient::Withdrawn { handle_ids } => {
                 let mut state = core.lock_state();
-                for handle_id in handles {
+                for handle_id in handle_ids {
                     state.loaded_copies.remove(&handle_id);
                 }
             }
-            ToClient::ItemResults { id, results } => {
-                let are_all_unavailable = results.iter().all(|item| is_unavailable(&item.result));
-                record_availability(&mut core.lock_state(), are_all_unavailable);
-                deliver_event(core, id, RequestEvent::ItemResults(results));
+            ToClient::ItemResults {
+                request_id,
+                results,
+            } => {
+                let are_all_items_unavailable =
+                    results.iter().all(|item| is_unavailable(&item.result));
+                update_unavailable_since(&mut core.lock_state(), are_all_items_unavailable);
+                deliver_event(core, request_id, RequestEvent::ItemResults(results));
             }
             ToClient::NodeEndpoints { node, endpoints } => {
                 if let Some(node_links) = &core.node_links {
                     node_links.set_endpoints(node, endpoints);
                 }
             }
-            ToClient::Assign { id, chunks } => {
-                deliver_event(core, id, RequestEvent::Assigned(chunks));
+            ToClient::Assign { request_id, chunks } => {
+                deliver_event(core, request_id, RequestEvent::ChunksAssigned(chunks));
             }
             ToClient::Delivered {
-                id,
+                request_id,
                 offset,
                 digests,
-            } => deliver_event(core, id, RequestEvent::Delivered(offset, digests)),
+            } => deliver_event(
+                core,
+                request_id,
+                RequestEvent::ChunksDelivered(offset, digests),
+            ),
             ToClient::Reply {
-                id,
+                request_id,
                 slot,
-                fabric,
+                fabric: node_transport,
                 result,
             } => {
                 let mut state = core.lock_state();
@@ -109,21 +123,19 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
                 // `BatchDone` says nothing about whether the gateway is available. For a batch,
                 // that was already recorded from its `ItemResults` messages.
                 if !matches!(result, Ok(Response::BatchDone)) {
-                    record_availability(&mut state, is_unavailable(&result));
+                    update_unavailable_since(&mut state, is_unavailable(&result));
                 }
                 let Some(PendingRequest {
-                    event_tx: events,
-                    grants,
-                    ..
-                }) = state.pending_by_id.remove(&id)
+                    event_tx, grants, ..
+                }) = state.pending_requests.remove(&request_id)
                 else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
                 // If the caller has stopped waiting, dropping the event releases the request's
                 // memory.
-                drop(events.send(RequestEvent::Reply(Box::new(Reply {
-                    node_transport: fabric,
+                drop(event_tx.send(RequestEvent::Reply(Box::new(Reply {
+                    node_transport,
                     result,
                     grants,
                 }))));
@@ -136,7 +148,7 @@ fn is_unavailable(result: &Result<Response, Refusal>) -> bool {
     matches!(result, Err(rejection) if rejection.code == "ServiceUnavailable")
 }
 
-fn record_availability(state: &mut LinkState, is_unavailable: bool) {
+fn update_unavailable_since(state: &mut LinkState, is_unavailable: bool) {
     state.unavailable_since =
         is_unavailable.then(|| state.unavailable_since.unwrap_or_else(Instant::now));
 }
@@ -144,7 +156,7 @@ fn record_availability(state: &mut LinkState, is_unavailable: bool) {
 /// Delivers an event to a pending request. Drops the event if the request is unknown, or if its
 /// caller has stopped waiting.
 fn deliver_event(core: &LinkCore, request_id: u32, event: RequestEvent) {
-    if let Some(pending) = core.lock_state().pending_by_id.get(&request_id) {
-        drop(pending.event_tx.send(event));
+    if let Some(pending_request) = core.lock_state().pending_requests.get(&request_id) {
+        drop(pending_request.event_tx.send(event));
     }
 }

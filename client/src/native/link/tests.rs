@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A client connected to a mock gateway. The mock has given the client one slot (a buffer for a
 /// small PUT), and responds only when a test tells it to. The mock's listener is closed, so
 /// reconnecting fails.
-struct Fixture {
+struct MockGatewayFixture {
     client: Client,
     link: Arc<Link>,
     gateway_connection: Connection,
@@ -27,7 +27,7 @@ struct Fixture {
     _slot_grant: Grant<Unsealed>,
 }
 
-impl Fixture {
+impl MockGatewayFixture {
     async fn new() -> Self {
         Self::with_config(ClientConfig::new("user", "secret")).await
     }
@@ -131,21 +131,21 @@ impl Fixture {
         };
         match request::decode(frame_verifier.open(&frame).unwrap().0).unwrap() {
             ToGateway::Request {
-                id,
+                request_id,
                 request: Request { operation, .. },
-            } => (id, operation),
+            } => (request_id, operation),
             other => panic!("{other:?}"),
         }
     }
 
-    async fn reply(
+    async fn send_reply(
         &self,
         frame_signer: &mut FrameSigner,
         request_id: u32,
         result: Result<Response, Refusal>,
     ) {
         let reply = ToClient::Reply {
-            id: request_id,
+            request_id,
             slot: None,
             fabric: String::new(),
             result,
@@ -159,7 +159,7 @@ impl Fixture {
 
     fn pending_request_and_free_slot_counts(&self) -> (usize, usize) {
         let state = self.link.core.lock_state();
-        (state.pending_by_id.len(), state.free_slots.len())
+        (state.pending_requests.len(), state.free_slots.len())
     }
 
     async fn wait_for_request_and_slot_counts(&self, expected_counts: (usize, usize)) {
@@ -184,7 +184,7 @@ async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
 
 #[tokio::test]
 async fn get_keeps_its_buffer_when_connection_closes_before_send() {
-    let fixture = Fixture::new().await;
+    let fixture = MockGatewayFixture::new().await;
     let send_lock = fixture.link.frame_signer.lock().await;
     let (client, destination) = (
         fixture.client.clone(),
@@ -209,7 +209,7 @@ async fn get_keeps_its_buffer_when_connection_closes_before_send() {
 
 #[tokio::test]
 async fn get_rejected_before_sending_returns_its_buffer() {
-    let fixture = Fixture::new().await;
+    let fixture = MockGatewayFixture::new().await;
     let destination = fixture.client.buffer(100).await.unwrap();
     let (buffer, result) = fixture
         .client
@@ -222,7 +222,12 @@ async fn get_rejected_before_sending_returns_its_buffer() {
         .await;
     assert!(matches!(result, Err(Error::Buffer(_))), "{result:?}");
     // A GET into another client's buffer also fails before it is sent, and also returns the buffer.
-    let foreign_buffer = Fixture::new().await.client.buffer(10).await.unwrap();
+    let foreign_buffer = MockGatewayFixture::new()
+        .await
+        .client
+        .buffer(10)
+        .await
+        .unwrap();
     let (foreign_buffer, result) = fixture
         .client
         .get_object("bucket", "key", foreign_buffer, &GetOptions::default())
@@ -237,7 +242,7 @@ async fn get_rejected_before_sending_returns_its_buffer() {
 
 #[tokio::test]
 async fn cancelled_small_put_releases_its_slot() {
-    let fixture = Fixture::new().await;
+    let fixture = MockGatewayFixture::new().await;
     let body = fixture.client.buffer(100).await.unwrap().freeze();
     let options = PutOptions::default();
     let send_lock = fixture.link.frame_signer.lock().await;
@@ -259,13 +264,13 @@ async fn cancelled_small_put_releases_its_slot() {
     drop(send_lock);
     // The next PUT uses the slot.
     let mut put_future = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
-    let recv_result = tokio::select! {
+    let received_by_gateway = tokio::select! {
         _ = &mut put_future => panic!("the PUT completed although the mock gateway never responded"),
         received = timeout(TIMEOUT, fixture.gateway_connection.recv()) => received.unwrap().unwrap(),
     };
     assert!(
-        matches!(recv_result, Received::Immediate { value: 0, .. }),
-        "{recv_result:?}"
+        matches!(received_by_gateway, Received::Immediate { value: 0, .. }),
+        "{received_by_gateway:?}"
     );
     drop(put_future);
     assert_eq!(
@@ -277,7 +282,7 @@ async fn cancelled_small_put_releases_its_slot() {
 
 #[tokio::test]
 async fn connection_is_replaced_before_session_expiry() {
-    let (listener, mut fixture) = Fixture::with_listener().await;
+    let (listener, mut fixture) = MockGatewayFixture::with_listener().await;
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
     config
@@ -299,11 +304,11 @@ async fn connection_is_replaced_before_session_expiry() {
 
 #[tokio::test]
 async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
-    let (listener, fixture) = Fixture::with_listener().await;
+    let (listener, fixture) = MockGatewayFixture::with_listener().await;
     let (mut frame_verifier, mut frame_signer) =
         (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
     let options = GetOptions::default();
-    let mut reject_next = async |message: &str| {
+    let mut reject_next_request = async |message: &str| {
         let (request_id, _) = fixture.next_request(&mut frame_verifier).await;
         let error = Refusal {
             code: "ServiceUnavailable".to_owned(),
@@ -311,12 +316,12 @@ async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
             retry: Retry::Later,
         };
         fixture
-            .reply(&mut frame_signer, request_id, Err(error))
+            .send_reply(&mut frame_signer, request_id, Err(error))
             .await;
     };
     let reject_both_attempts = async {
-        reject_next("Too few nodes can be reached.").await;
-        reject_next("Too few nodes can be reached.").await;
+        reject_next_request("Too few nodes can be reached.").await;
+        reject_next_request("Too few nodes can be reached.").await;
     };
     let head_future = fixture.client.head_object("bucket", "key", &options);
     let (result, ()) = timeout(TIMEOUT, async {
@@ -330,7 +335,7 @@ async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
         "the client should keep its connection, because there is no other gateway to fail over to"
     );
     let accept_and_close = async {
-        reject_next(SHUTTING_DOWN_MESSAGE).await;
+        reject_next_request(SHUTTING_DOWN_MESSAGE).await;
         drop(listener.accept().await.unwrap());
     };
     let head_future = fixture.client.head_object("bucket", "key", &options);
@@ -347,7 +352,7 @@ async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
 
 #[tokio::test]
 async fn fails_over_from_unavailable_gateway() {
-    let (first_listener, mut fixture) = Fixture::with_listener().await;
+    let (first_listener, mut fixture) = MockGatewayFixture::with_listener().await;
     drop(first_listener);
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
@@ -370,7 +375,7 @@ async fn fails_over_from_unavailable_gateway() {
         let failing_since = tokio::time::Instant::now().checked_sub(TIMEOUT);
         fixture.link.core.lock_state().unavailable_since = failing_since;
         fixture
-            .reply(&mut FrameSigner::new([2; 32]), request_id, Err(error))
+            .send_reply(&mut FrameSigner::new([2; 32]), request_id, Err(error))
             .await;
         drop(other_listener.accept().await.unwrap());
     };
@@ -385,7 +390,7 @@ async fn fails_over_from_unavailable_gateway() {
 async fn response_timeout_grows_with_transfer_size() {
     let mut config = ClientConfig::new("user", "secret");
     config.answer_deadline = Duration::from_millis(100);
-    let fixture = Fixture::with_config(config).await;
+    let fixture = MockGatewayFixture::with_config(config).await;
     let (large_buffer, small_buffer) = (
         fixture.client.buffer(512 << 10).await.unwrap(),
         fixture.client.buffer(10).await.unwrap(),
@@ -417,7 +422,7 @@ async fn response_timeout_grows_with_transfer_size() {
 
 #[tokio::test]
 async fn oversized_get_is_split_into_ranges() {
-    let fixture = Fixture::new().await;
+    let fixture = MockGatewayFixture::new().await;
     let object_data: Vec<u8> = (0..2500).map(|index| (index % 251) as u8).collect();
     let etag = ETag {
         md5: [3; 16],
@@ -450,15 +455,15 @@ async fn oversized_get_is_split_into_ranges() {
                         panic!("{read:?}")
                     };
                     let range_bytes = &object_data[start as usize..end as usize];
-                    let mut source = fixture
+                    let mut gateway_buffer = fixture
                         .gateway_domain
                         .pool()
                         .try_lease(range_bytes.len())
                         .unwrap();
-                    source.copy_from_slice(range_bytes);
+                    gateway_buffer.copy_from_slice(range_bytes);
                     fixture
                         .gateway_connection
-                        .write(source.freeze(), destination, None)
+                        .write(gateway_buffer.freeze(), destination, None)
                         .await
                         .unwrap();
                     requested_ranges.push((start, end, destination.bytes));
@@ -471,7 +476,7 @@ async fn oversized_get_is_split_into_ranges() {
                 other => panic!("{other:?}"),
             };
             fixture
-                .reply(&mut frame_signer, request_id, Ok(response))
+                .send_reply(&mut frame_signer, request_id, Ok(response))
                 .await;
         }
         requested_ranges
@@ -480,7 +485,7 @@ async fn oversized_get_is_split_into_ranges() {
         fixture.client.buffer(3000).await.unwrap(),
         GetOptions::default(),
     );
-    let read_future = fixture.client.get_by_ranges(
+    let read_future = fixture.client.get_in_chunks(
         &fixture.link,
         ("bucket", "key"),
         destination,

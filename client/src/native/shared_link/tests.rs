@@ -16,10 +16,10 @@ async fn start_disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
     let connection_count = Arc::new(AtomicU32::new(0));
-    let counter = connection_count.clone();
+    let task_connection_count = connection_count.clone();
     tokio::spawn(async move {
         while let Ok(connection) = listener.accept().await {
-            counter.fetch_add(1, Ordering::Relaxed);
+            task_connection_count.fetch_add(1, Ordering::Relaxed);
             drop(connection);
         }
     });

@@ -16,7 +16,7 @@ pub(super) const DISK_ID_RANGE_PER_NODE: u32 = 1000;
 /// node at startup. For such a disk, the section holds only a preferred id, derived from the last
 /// number in the directory's path. Earlier releases always used that id.
 pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
-    let (disks, capacity, ids) = (
+    let (disks, capacity, disk_ids_option) = (
         config.remove("disks"),
         config.remove("capacity"),
         config.remove("disk_ids"),
@@ -30,24 +30,24 @@ pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
         .map(|dir| expand_ranges(dir))
         .collect::<Result<Vec<_>>>()?
         .concat();
-    let ids = ids
+    let configured_ids = disk_ids_option
         .map(|ids| {
             ids.try_into()
                 .context("`disk_ids` must map each directory to an id")
         })
         .transpose()?;
-    let mut fixed_ids_by_dir: BTreeMap<String, u32> = ids.unwrap_or_default();
+    let mut fixed_ids_by_dir: BTreeMap<String, u32> = configured_ids.unwrap_or_default();
     let (mut disk_sections, mut used_ids) = (
         Vec::new(),
         BTreeSet::from_iter(fixed_ids_by_dir.values().copied()),
     );
     for dir in &dirs {
         let id_from_dir_name =
-            || disk_number(dir).map(|number| node_id * DISK_ID_RANGE_PER_NODE + number);
+            || parse_disk_number(dir).map(|number| node_id * DISK_ID_RANGE_PER_NODE + number);
         let fixed_id = fixed_ids_by_dir.remove(dir);
-        let id = fixed_id.or_else(|| id_from_dir_name().filter(|id| used_ids.insert(*id)));
+        let disk_id = fixed_id.or_else(|| id_from_dir_name().filter(|id| used_ids.insert(*id)));
         let mut disk_section = Table::new();
-        disk_section.extend(id.map(|id| ("id".to_owned(), Value::Integer(id.into()))));
+        disk_section.extend(disk_id.map(|id| ("id".to_owned(), Value::Integer(id.into()))));
         disk_section.insert(
             "automatic_id".to_owned(),
             Value::Boolean(fixed_id.is_none()),
@@ -68,13 +68,15 @@ pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
         .or_insert_with(|| Value::Array(Vec::new()))
     {
         Value::Array(explicit_sections) => explicit_sections.extend(disk_sections),
-        _ => bail!("`target` must be a list of tables: write each disk as a [[host.node.target]] section"),
+        _ => bail!(
+            "`target` must be a list of tables: write each disk as a [[host.node.target]] section"
+        ),
     }
     Ok(())
 }
 
 /// Returns the last number in a path, if it is a valid disk number (1 to 999).
-fn disk_number(dir: &str) -> Option<u32> {
+fn parse_disk_number(dir: &str) -> Option<u32> {
     let path_up_to_number = dir.trim_end_matches(|character: char| !character.is_ascii_digit());
     let start = path_up_to_number
         .rfind(|character: char| !character.is_ascii_digit())
@@ -89,8 +91,8 @@ fn disk_number(dir: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    fn expanded_disk_ids(text: &str) -> Result<Vec<i64>> {
-        let mut config: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
+    fn expanded_disk_ids(disk_options_toml: &str) -> Result<Vec<i64>> {
+        let mut config: Table = format!("capacity = \"1TiB\"\n{disk_options_toml}").parse()?;
         expand_disks(&mut config, 7)?;
         let disk_sections = config["target"]
             .as_array()
@@ -109,9 +111,9 @@ mod tests {
             expanded_disk_ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']")
                 .unwrap();
         assert_eq!(ids_after_removal, [7001, 7002, 7004]);
-        let replaced_disk_text =
+        let fixed_id_toml =
             "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
-        assert_eq!(expanded_disk_ids(replaced_disk_text).unwrap(), [7101, 7002]);
+        assert_eq!(expanded_disk_ids(fixed_id_toml).unwrap(), [7101, 7002]);
         for (text, preferred_ids) in [
             ("disks = ['/ssd', '/mnt/5000']", &[][..]),
             ("disks = ['/mnt/nvme{0...2}n1']", &[7001]),

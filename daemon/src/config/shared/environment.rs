@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail};
 use toml::{Table, Value};
 
-const PREFIX: &str = "TENFOUR__";
+const ENV_VAR_PREFIX: &str = "TENFOUR__";
 
 /// Sets options in `table` from the variables named `TENFOUR__<ROLE>__<OPTION>` or
 /// `TENFOUR__CLUSTER__<OPTION>`. Variables for roles other than `role` are ignored. In a nested
@@ -12,13 +12,13 @@ const PREFIX: &str = "TENFOUR__";
 pub(super) fn apply_overrides(
     table: &mut Table,
     role: &str,
-    variables: impl Iterator<Item = (String, String)>,
+    env_vars: impl Iterator<Item = (String, String)>,
 ) -> Result<()> {
-    let mut variables: Vec<_> = variables
-        .filter_map(|(name, text)| Some((name.strip_prefix(PREFIX)?.to_owned(), text)))
+    let mut override_vars: Vec<_> = env_vars
+        .filter_map(|(name, text)| Some((name.strip_prefix(ENV_VAR_PREFIX)?.to_owned(), text)))
         .collect();
-    variables.sort();
-    for (name, text) in variables {
+    override_vars.sort();
+    for (name, text) in override_vars {
         let option_path: Vec<String> = name.split("__").map(str::to_lowercase).collect();
         let option_path = match option_path.split_first() {
             Some((section, rest)) if section == role && !rest.is_empty() => rest,
@@ -27,12 +27,12 @@ pub(super) fn apply_overrides(
                 continue;
             }
             _ => bail!(
-                "the environment variable {PREFIX}{name} does not name an option: use the form \
-                 {PREFIX}GATEWAY__POOL or {PREFIX}CLUSTER__ID"
+                "the environment variable {ENV_VAR_PREFIX}{name} does not name an option: use the form \
+                 {ENV_VAR_PREFIX}GATEWAY__POOL or {ENV_VAR_PREFIX}CLUSTER__ID"
             ),
         };
         set_option(table, option_path, parse_value(&text))
-            .with_context(|| format!("invalid environment variable {PREFIX}{name}"))?;
+            .with_context(|| format!("invalid environment variable {ENV_VAR_PREFIX}{name}"))?;
     }
     Ok(())
 }
@@ -70,18 +70,18 @@ fn set_option(table: &mut Table, option_path: &[String], value: Value) -> Result
 mod tests {
     use super::*;
 
-    fn with_overrides(variables: &[(&str, &str)]) -> Result<String> {
+    fn config_with_overrides(env_vars: &[(&str, &str)]) -> Result<String> {
         let mut table: Table = "pool = \"1GiB\"\ndrain = \"5s\"".parse()?;
-        let variables = variables
+        let env_vars = env_vars
             .iter()
             .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
-        apply_overrides(&mut table, "gateway", variables)?;
+        apply_overrides(&mut table, "gateway", env_vars)?;
         Ok(table.to_string())
     }
 
     #[test]
     fn environment_variables_set_options() {
-        let text = with_overrides(&[
+        let text = config_with_overrides(&[
             ("TENFOUR__GATEWAY__POOL", "512MiB"),
             ("TENFOUR__GATEWAY__CONNECTIONS_MAX", "64"),
             ("TENFOUR__GATEWAY__RDMA_LISTEN", "[\"10.0.0.4:9100\"]"),
@@ -101,7 +101,10 @@ mod tests {
             "TENFOUR__GATEWAY__POOL__SIZE",
             "TENFOUR__CLUSTER",
         ] {
-            let error = format!("{:#}", with_overrides(&[(invalid_name, "1")]).unwrap_err());
+            let error = format!(
+                "{:#}",
+                config_with_overrides(&[(invalid_name, "1")]).unwrap_err()
+            );
             assert!(error.contains(invalid_name), "{error}");
         }
     }

@@ -89,22 +89,22 @@ struct HostSection {
 #[derive(Deserialize, Clone)]
 #[serde(untagged)]
 enum RoleSetting {
-    Runs(bool),
-    Table(Table),
+    Enabled(bool),
+    Options(Table),
 }
 
 impl Default for RoleSetting {
     fn default() -> Self {
-        Self::Runs(false)
+        Self::Enabled(false)
     }
 }
 
 impl RoleSetting {
-    fn options(&self) -> Option<Table> {
+    fn options_if_enabled(&self) -> Option<Table> {
         match self {
-            Self::Runs(false) => None,
-            Self::Runs(true) => Some(Table::new()),
-            Self::Table(table) => Some(table.clone()),
+            Self::Enabled(false) => None,
+            Self::Enabled(true) => Some(Table::new()),
+            Self::Options(table) => Some(table.clone()),
         }
     }
 }
@@ -141,7 +141,7 @@ impl Host {
 
     /// Formats the host's address and `port` as `HOST:PORT`. Peers connect to this address even if
     /// the process's `listen` option names a different one.
-    pub fn endpoint(&self, port: u16) -> String {
+    pub fn address_with_port(&self, port: u16) -> String {
         let host = if self.address.contains(':') {
             format!("[{}]", self.address)
         } else {
@@ -163,7 +163,7 @@ pub struct SharedConfig {
 
 impl SharedConfig {
     /// Whether `table` is a shared file, that is, whether it has `[[host]]` sections.
-    pub fn is_shared(table: &Table) -> bool {
+    pub fn is_shared_file(table: &Table) -> bool {
         table.contains_key("host")
     }
 
@@ -226,7 +226,7 @@ impl SharedConfig {
     }
 
     /// Returns the id and host name of every storage node.
-    pub fn nodes(&self) -> impl Iterator<Item = (u32, &str)> {
+    pub fn node_ids_and_names(&self) -> impl Iterator<Item = (u32, &str)> {
         self.hosts.iter().filter_map(|host| {
             let explicit_id = host
                 .role_options
@@ -250,17 +250,17 @@ impl SharedConfig {
 
     /// Returns the address at which peers reach the host's metadata replica.
     pub fn replica_address(&self, host: &Host) -> String {
-        let listen_option = |options: &Table| {
+        let get_listen_option = |options: &Table| {
             options
                 .get("listen")
                 .and_then(Value::as_str)
                 .map(str::to_owned)
         };
-        let host_listen_address = host.role_options.get("meta").and_then(listen_option);
-        let listen_address =
-            host_listen_address.or_else(|| self.role_defaults.get("meta").and_then(listen_option));
+        let host_listen_address = host.role_options.get("meta").and_then(get_listen_option);
+        let listen_address = host_listen_address
+            .or_else(|| self.role_defaults.get("meta").and_then(get_listen_option));
         let port = listen_address.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-        host.endpoint(port.unwrap_or(META_PORT))
+        host.address_with_port(port.unwrap_or(META_PORT))
     }
 
     /// Returns the gateways' `master_key_file`, if one is configured.
@@ -409,7 +409,7 @@ impl SharedConfig {
             }
             "node" => {
                 set_default("id", Value::Integer(host.id.into()));
-                let mut listen_addresses = vec![Value::String(host.endpoint(NODE_PORT))];
+                let mut listen_addresses = vec![Value::String(host.address_with_port(NODE_PORT))];
                 if host.role_options.contains_key("gateway") {
                     listen_addresses.insert(0, Value::String(NODE_SOCKET.to_owned()));
                 }
@@ -420,7 +420,10 @@ impl SharedConfig {
                 expand_disks(&mut config, host.id)?;
                 expand_client_ports(&mut config, host);
             }
-            _ => set_default("listen", Value::String(host.endpoint(GATEWAY_PORT))),
+            _ => set_default(
+                "listen",
+                Value::String(host.address_with_port(GATEWAY_PORT)),
+            ),
         }
         config.insert("cluster".to_owned(), Value::Table(self.cluster_table()));
         Ok(config)
@@ -429,23 +432,23 @@ impl SharedConfig {
 
 /// Expands each `:PORT` entry of a node's `client_listen` to `HOST:PORT`, using the host's address.
 fn expand_client_ports(config: &mut Table, host: &Host) {
-    let addresses = config
+    let client_listen_addresses = config
         .get_mut("client_listen")
         .and_then(Value::as_array_mut);
-    for address in addresses.into_iter().flatten() {
+    for address in client_listen_addresses.into_iter().flatten() {
         let port = address.as_str().and_then(|text| text.strip_prefix(':'));
         if let Some(Ok(port)) = port.map(str::parse) {
-            *address = Value::String(host.endpoint(port));
+            *address = Value::String(host.address_with_port(port));
         }
     }
 }
 
 /// Removes the brackets around an IPv6 address.
 fn strip_brackets(address: &str) -> &str {
-    let inner = address
+    let unbracketed = address
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
-    inner.unwrap_or(address)
+    unbracketed.unwrap_or(address)
 }
 
 impl HostSection {
@@ -470,7 +473,7 @@ impl HostSection {
         ];
         let role_options = role_options
             .into_iter()
-            .filter_map(|(role, setting)| Some((role, setting.options()?)));
+            .filter_map(|(role, setting)| Some((role, setting.options_if_enabled()?)));
         let role_options: BTreeMap<_, _> = role_options.collect();
         if role_options.is_empty() {
             bail!(
@@ -548,8 +551,8 @@ impl fmt::Display for NoConfigFileError {
 /// otherwise the shared file.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFileError> {
     let shared_path = Path::new(DEFAULT_SHARED_FILE_PATH);
-    let role_file = shared_path.with_file_name(format!("{role}.toml"));
-    [role_file, shared_path.to_owned()]
+    let role_path = shared_path.with_file_name(format!("{role}.toml"));
+    [role_path, shared_path.to_owned()]
         .into_iter()
         .find(|file| file.exists())
         .ok_or(NoConfigFileError)
@@ -557,14 +560,14 @@ pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFileError> {
 
 /// Reads a process's configuration from a per-process or shared file, and applies environment
 /// overrides.
-pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> Result<T> {
+pub fn read_process_config<T: ProcessFile>(path: &Path, host_name: Option<&str>) -> Result<T> {
     let table = read_table(path)?;
     let display_path = path.display();
-    let mut config = if SharedConfig::is_shared(&table) {
+    let mut config = if SharedConfig::is_shared_file(&table) {
         let shared_config = SharedConfig::from_table(table)
             .map_err(|error| with_hints(error, path))
             .with_context(|| format!("{display_path} is not a valid configuration"))?;
-        let host_result = host.map_or_else(
+        let host_result = host_name.map_or_else(
             || shared_config.this_host(),
             |name| shared_config.find_host(name),
         );
@@ -592,7 +595,7 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let mut table = read_table(path)?;
     let display_path = path.display();
     let error_context = || format!("{display_path} is not a valid configuration");
-    if SharedConfig::is_shared(&table) {
+    if SharedConfig::is_shared_file(&table) {
         let cluster = SharedConfig::from_table(table)
             .map_err(|error| with_hints(error, path))
             .with_context(error_context)?
@@ -675,7 +678,7 @@ gateway = { region = "us-1" }
         let host = shared_config.find_host("storage-2").unwrap();
         let mut config = r#"client_listen = [":9203", "/run/node.s3"]"#.parse().unwrap();
         expand_client_ports(&mut config, host);
-        let expected_addresses = vec![host.endpoint(9203), "/run/node.s3".to_owned()];
+        let expected_addresses = vec![host.address_with_port(9203), "/run/node.s3".to_owned()];
         assert_eq!(config["client_listen"], Value::from(expected_addresses));
     }
 
@@ -739,8 +742,8 @@ gateway = { region = "us-1" }
         for address in ["2001:db8::{1...3}", "[2001:db8::{1...3}]"] {
             let text = SAMPLE_SHARED_FILE.replace("10.0.0.{1...3}", address);
             let shared_config = SharedConfig::from_table(text.parse().unwrap()).unwrap();
-            let replicas = shared_config.cluster_section().unwrap().metadata;
-            assert_eq!(replicas[0].to_string(), "[2001:db8::1]:9101");
+            let replica_addresses = shared_config.cluster_section().unwrap().metadata;
+            assert_eq!(replica_addresses[0].to_string(), "[2001:db8::1]:9101");
         }
     }
 
@@ -758,18 +761,22 @@ gateway = { region = "us-1" }
             (shared_config.hosts.len(), shared_config.host_ids().max()),
             (4, Some(21))
         );
-        let meta_config = |host| {
+        let parse_meta_config = |host_name| {
             shared_config
-                .process_config(shared_config.find_host(host).unwrap(), "meta")
+                .process_config(shared_config.find_host(host_name).unwrap(), "meta")
                 .unwrap()
                 .try_into::<MetaFile>()
         };
-        let replica = meta_config("storage-1").unwrap();
+        let replacement_config = parse_meta_config("storage-1").unwrap();
         assert_eq!(
-            (replica.id, replica.replaces, replica.bootstrap),
+            (
+                replacement_config.id,
+                replacement_config.replaces,
+                replacement_config.bootstrap
+            ),
             (21, Some(1), false)
         );
-        let peers: Vec<_> = replica
+        let peers: Vec<_> = replacement_config
             .peers
             .into_iter()
             .map(|(id, address)| format!("{id} {address}"))
@@ -778,18 +785,18 @@ gateway = { region = "us-1" }
             peers,
             ["2 10.0.0.2:9101", "21 10.0.1.1:9101", "3 10.0.0.3:9101"]
         );
-        let other_replica = meta_config("storage-2").unwrap();
+        let other_replica_config = parse_meta_config("storage-2").unwrap();
         assert!(
-            !other_replica.bootstrap && other_replica.replaces.is_none(),
+            !other_replica_config.bootstrap && other_replica_config.replaces.is_none(),
             "the bootstrap host was replaced, so no host may bootstrap"
         );
-        let section = shared_config.cluster_section().unwrap();
+        let cluster_section = shared_config.cluster_section().unwrap();
         assert!(
-            section
+            cluster_section
                 .metadata
                 .iter()
                 .all(|address| address.to_string() != "10.0.0.1:9101"),
-            "{section:?}"
+            "{cluster_section:?}"
         );
         assert!(
             shared_config

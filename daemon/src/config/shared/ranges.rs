@@ -15,7 +15,7 @@ pub fn expand_ranges(pattern: &str) -> Result<Vec<String>> {
     let (range, suffix) = rest
         .split_once('}')
         .with_context(|| format!("{pattern:?}: `{{` has no matching `}}`"))?;
-    let (first, last) = range
+    let (first_text, last_text) = range
         .split_once("...")
         .with_context(|| format!("{pattern:?}: a range must be written like {{1...14}}"))?;
     let parse_number = |digits: &str| {
@@ -23,12 +23,12 @@ pub fn expand_ranges(pattern: &str) -> Result<Vec<String>> {
             .parse::<usize>()
             .with_context(|| format!("{pattern:?}: {digits:?} is not a number"))
     };
-    let width = if first.starts_with('0') {
-        first.len()
+    let padded_width = if first_text.starts_with('0') {
+        first_text.len()
     } else {
         0
     };
-    let (first, last) = (parse_number(first)?, parse_number(last)?);
+    let (first, last) = (parse_number(first_text)?, parse_number(last_text)?);
     if first > last || last - first >= EXPANDED_NAMES_MAX {
         bail!(
             "{pattern:?}: a range must be ascending and have at most {EXPANDED_NAMES_MAX} numbers"
@@ -37,7 +37,7 @@ pub fn expand_ranges(pattern: &str) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for number in first..=last {
         for expanded_suffix in expand_ranges(suffix)? {
-            names.push(format!("{prefix}{number:0width$}{expanded_suffix}"));
+            names.push(format!("{prefix}{number:0padded_width$}{expanded_suffix}"));
         }
         if names.len() > EXPANDED_NAMES_MAX {
             bail!("{pattern:?} expands to more than {EXPANDED_NAMES_MAX} names");

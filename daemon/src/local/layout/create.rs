@@ -5,7 +5,7 @@ use super::plan::NODES_MAX;
 use super::{LocalClusterOptions, METADATA_REPLICAS};
 use crate::config::{self, Credentials, Plan};
 use crate::files::{PathContext, write_private_text};
-use crate::local::addresses::{assign_hosts_round_robin, find_free_addresses_on_hosts};
+use crate::local::addresses::{assign_ips_round_robin, find_free_addresses};
 use crate::local::capacity::node_capacity;
 use crate::local::keys;
 use anyhow::{Result, bail};
@@ -13,11 +13,11 @@ use rand::RngExt;
 use std::fs;
 use std::path::Path;
 
-/// Creates a new cluster's files in `root`. The plan is written last, so that after a crash the
+/// Creates a new cluster's files in `cluster_dir`. The plan is written last, so that after a crash the
 /// next start finds no plan and starts over.
-pub(super) fn create_cluster(root: &Path, options: &LocalClusterOptions) -> Result<Plan> {
-    let unexpected_entries: Vec<String> = fs::read_dir(root)
-        .with_path(root)?
+pub(super) fn create_cluster(cluster_dir: &Path, options: &LocalClusterOptions) -> Result<Plan> {
+    let unexpected_entries: Vec<String> = fs::read_dir(cluster_dir)
+        .with_path(cluster_dir)?
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .filter(|name| {
             !matches!(
@@ -31,7 +31,7 @@ pub(super) fn create_cluster(root: &Path, options: &LocalClusterOptions) -> Resu
         bail!(
             "{} is not empty ({}, …) and does not contain a cluster; choose a new directory with \
              --data",
-            root.display(),
+            cluster_dir.display(),
             unexpected_entries.join(", ")
         );
     }
@@ -46,13 +46,12 @@ pub(super) fn create_cluster(root: &Path, options: &LocalClusterOptions) -> Resu
         access_key: keys::generate_access_key(),
         secret_key: keys::generate_secret_key(),
     });
-    config::write_private(&root.join("credentials"), &credentials)?;
+    config::write_private_toml(&cluster_dir.join("credentials"), &credentials)?;
     write_private_text(
-        &root.join("cluster.key"),
+        &cluster_dir.join("cluster.key"),
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
-    let metadata_hosts =
-        assign_hosts_round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
+    let replica_ips = assign_ips_round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
     let plan = Plan {
         format: 1,
         cluster: hex::encode(rng.random::<[u8; 16]>()),
@@ -62,9 +61,9 @@ pub(super) fn create_cluster(root: &Path, options: &LocalClusterOptions) -> Resu
             .unwrap_or_else(|| "us-east-1".to_owned()),
         nodes: node_count,
         removed: Vec::new(),
-        metadata: find_free_addresses_on_hosts(&metadata_hosts, &[])?,
-        node_capacity: node_capacity(root, node_count)?,
+        metadata: find_free_addresses(&replica_ips, &[])?,
+        node_capacity: node_capacity(cluster_dir, node_count)?,
     };
-    config::write_private(&root.join("cluster.toml"), &plan)?;
+    config::write_private_toml(&cluster_dir.join("cluster.toml"), &plan)?;
     Ok(plan)
 }

@@ -25,7 +25,7 @@ use crate::config::{
 };
 use crate::connect::cluster_section_from_plan;
 use crate::files::PathContext;
-use crate::local::addresses::{assign_hosts_round_robin, find_free_addresses_on_hosts};
+use crate::local::addresses::{assign_ips_round_robin, find_free_addresses};
 use crate::local::console::{ConsoleListen, PortReservation};
 use crate::local::fabric::FabricArguments;
 use crate::local::keys;
@@ -76,15 +76,15 @@ pub struct LocalClusterOptions {
     /// Shard transport, node addresses and timeout scale.
     pub fabric: FabricArguments,
     /// Name of the ETag algorithm: "md5" or "fast".
-    pub etag: String,
+    pub etag_algorithm: String,
     /// The gateways' erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder.
     pub codec: String,
     /// Size of each gateway's object cache.
-    pub cache: ByteSize,
+    pub cache_size: ByteSize,
     /// Root credentials of a new cluster.
     pub credentials: Option<Credentials>,
     /// Size of the segment files in which nodes store shards.
-    pub segment: ByteSize,
+    pub segment_size: ByteSize,
     /// Interval between metadata backups; 0 disables them.
     pub metadata_backup_every: Period,
     /// How long a "day" in lifecycle rules lasts.
@@ -94,32 +94,32 @@ pub struct LocalClusterOptions {
     pub sse_c_without_tls: bool,
     /// Which requests may use Signature Version 2: `off` (none), `presigned` (presigned URLs only)
     /// or `on` (all).
-    pub sigv2: String,
+    pub sigv2_mode: String,
     /// Destinations for bucket event notifications.
-    pub events: Vec<EventsSection>,
+    pub event_destinations: Vec<EventsSection>,
     /// Key services for SSE-KMS.
     pub kms: Vec<KmsSection>,
-    pub audit_log: Option<PathBuf>,
+    pub audit_log_path: Option<PathBuf>,
     /// Master key file to use instead of the one in the cluster's directory.
     pub master_key_file: Option<PathBuf>,
 }
 
 /// The directory and settings of a single-machine cluster. The directory stays locked while this
 /// value exists.
-pub struct Layout {
-    pub root: PathBuf,
+pub struct ClusterLayout {
+    pub cluster_dir: PathBuf,
     pub plan: Plan,
     /// The root user's keys.
     pub credentials: Credentials,
-    console: Option<(SocketAddr, Option<PortReservation>)>,
+    console_address_and_reservation: Option<(SocketAddr, Option<PortReservation>)>,
     options: LocalClusterOptions,
     master_key_file: Option<PathBuf>,
-    _lock: File,
+    _dir_lock: File,
 }
 
-impl Layout {
-    /// Opens or creates the cluster in `root`, and writes the configuration of every process.
-    pub fn open_or_create(root: &Path, options: LocalClusterOptions) -> Result<Self> {
+impl ClusterLayout {
+    /// Opens or creates the cluster in `cluster_dir`, and writes the configuration of every process.
+    pub fn open_or_create(cluster_dir: &Path, options: LocalClusterOptions) -> Result<Self> {
         if options.s3_address.port() == 0
             || options
                 .s3_address
@@ -133,43 +133,46 @@ impl Layout {
                 options.gateway_count
             );
         }
-        if !root.join("cluster.toml").exists() {
-            require_declared_mounts_present(root)?;
+        if !cluster_dir.join("cluster.toml").exists() {
+            require_declared_mounts_present(cluster_dir)?;
         }
-        fs::create_dir_all(root).with_context(|| format!("failed to create {}", root.display()))?;
-        let root = root.canonicalize().with_path(root)?;
-        let lock = lock_cluster_dir(&root)?;
-        let plan_file = root.join("cluster.toml");
-        let plan = if plan_file.exists() {
-            let plan: Plan = config::read(&plan_file)?;
-            plan::check_options_match_cluster(&plan, &options, &root)?;
+        fs::create_dir_all(cluster_dir)
+            .with_context(|| format!("failed to create {}", cluster_dir.display()))?;
+        let cluster_dir = cluster_dir.canonicalize().with_path(cluster_dir)?;
+        let lock = lock_cluster_dir(&cluster_dir)?;
+        let plan_path = cluster_dir.join("cluster.toml");
+        let plan = if plan_path.exists() {
+            let plan: Plan = config::read_toml_file(&plan_path)?;
+            plan::check_options_match_cluster(&plan, &options, &cluster_dir)?;
             plan
         } else {
-            create::create_cluster(&root, &options)?
+            create::create_cluster(&cluster_dir, &options)?
         };
-        let credentials = config::read(&root.join("credentials"))?;
+        let credentials = config::read_toml_file(&cluster_dir.join("credentials"))?;
         let master_key_file =
-            keys::resolve_master_key_file(&root, options.master_key_file.as_deref())?;
+            keys::ensure_master_key_file(&cluster_dir, options.master_key_file.as_deref())?;
         let mut layout = Self {
-            root,
+            cluster_dir,
             plan,
             credentials,
-            console: None,
+            console_address_and_reservation: None,
             options,
             master_key_file,
-            _lock: lock,
+            _dir_lock: lock,
         };
-        layout.console = layout
+        layout.console_address_and_reservation = layout
             .options
             .console
             .choose_address(&layout.fixed_listen_addresses()?);
-        layout.write_configurations()?;
+        layout.write_all_configs()?;
         Ok(layout)
     }
 
     /// Returns the console's address, if it is enabled.
     pub fn console_address(&self) -> Option<SocketAddr> {
-        self.console.as_ref().map(|(address, _)| *address)
+        self.console_address_and_reservation
+            .as_ref()
+            .map(|(address, _)| *address)
     }
 
     /// Returns the names of all metadata replicas, in order.
@@ -217,7 +220,7 @@ impl Layout {
         Ok(rdma_endpoints(
             self.options.rdma_address,
             &self.gateway_names(),
-            &create_socket_dir(&self.root, &self.plan)?,
+            &create_socket_dir(&self.cluster_dir, &self.plan)?,
         ))
     }
     /// Returns the cluster's fixed listen addresses: S3, RDMA and metadata.
@@ -235,27 +238,33 @@ impl Layout {
     }
     /// Returns the path of a process's configuration file.
     pub fn config_file(&self, process_name: &str) -> PathBuf {
-        self.root.join(process_name).join("config.toml")
+        self.cluster_dir.join(process_name).join("config.toml")
     }
     /// Returns the path of a process's log file.
     pub fn log_file(&self, process_name: &str) -> PathBuf {
-        self.root.join("logs").join(format!("{process_name}.log"))
+        self.cluster_dir
+            .join("logs")
+            .join(format!("{process_name}.log"))
     }
     /// Returns the `[cluster]` section common to all processes.
     pub fn cluster_section(&self) -> ClusterSection {
-        cluster_section_from_plan(&self.root, &self.plan, self.options.fabric.timeout_scale)
+        cluster_section_from_plan(
+            &self.cluster_dir,
+            &self.plan,
+            self.options.fabric.timeout_scale,
+        )
     }
 
-    fn write_configurations(&self) -> Result<()> {
-        let socket_directory = create_socket_dir(&self.root, &self.plan)?;
-        let log_dir = self.root.join("logs");
+    fn write_all_configs(&self) -> Result<()> {
+        let socket_directory = create_socket_dir(&self.cluster_dir, &self.plan)?;
+        let log_dir = self.cluster_dir.join("logs");
         fs::create_dir_all(&log_dir).with_path(&log_dir)?;
         for (replica_id, replica_name) in (1u64..).zip(self.replica_names()) {
             let replica_config = self.build_replica_config(replica_id);
             if replica_config.bootstrap {
                 self.remove_bootstrap_markers(&replica_name, &replica_config.dir)?;
             }
-            self.write_config(&replica_name, &replica_config)?;
+            self.write_process_config(&replica_name, &replica_config)?;
         }
         self.write_node_configs(&self.plan.node_ids(), &socket_directory)?;
         let mut rdma_endpoints = self.gateway_rdma_endpoints()?.into_iter();
@@ -267,7 +276,7 @@ impl Layout {
             let mut gateway_config =
                 self.build_gateway_config(&gateway_name, address, &socket_directory);
             gateway_config.rdma_listen = rdma_listen_option;
-            self.write_config(&gateway_name, &gateway_config)?;
+            self.write_process_config(&gateway_name, &gateway_config)?;
         }
         Ok(())
     }
@@ -277,7 +286,7 @@ impl Layout {
             .iter()
             .zip(self.shard_listen_endpoints(node_ids, socket_directory)?)
         {
-            self.write_config(
+            self.write_process_config(
                 &node_name(*node_id),
                 &self.build_node_config(*node_id, listen_endpoints, socket_directory),
             )?;
@@ -285,14 +294,18 @@ impl Layout {
         Ok(())
     }
 
-    fn write_config<T: Serialize>(&self, process_name: &str, process_config: &T) -> Result<()> {
-        create_private(&self.root.join(process_name))?;
-        config::write_private(&self.config_file(process_name), process_config)
+    fn write_process_config<T: Serialize>(
+        &self,
+        process_name: &str,
+        process_config: &T,
+    ) -> Result<()> {
+        create_private(&self.cluster_dir.join(process_name))?;
+        config::write_private_toml(&self.config_file(process_name), process_config)
     }
 
     fn build_replica_config(&self, replica_id: u64) -> MetaFile {
-        let addresses = (1u64..).zip(self.plan.metadata.iter().copied());
-        let peers: BTreeMap<u64, HostPort> = addresses
+        let addresses_by_replica_id = (1u64..).zip(self.plan.metadata.iter().copied());
+        let peers: BTreeMap<u64, HostPort> = addresses_by_replica_id
             .map(|(replica_id, address)| (replica_id, address.into()))
             .collect();
         MetaFile {
@@ -306,10 +319,10 @@ impl Layout {
                 .into_iter()
                 .map(|(replica_id, address)| (replica_id.to_string(), address))
                 .collect(),
-            dir: meta_dir(&self.root, replica_id),
+            dir: meta_dir(&self.cluster_dir, replica_id),
             index_groups: defaults::index_groups(),
             bootstrap: replica_id == 1
-                && initialized_node_count(&self.root, &self.node_names()) == 0,
+                && initialized_node_count(&self.cluster_dir, &self.node_names()) == 0,
             replace_lost: true,
             replaces: None,
             node_suspect_after_ms: None,
@@ -317,7 +330,7 @@ impl Layout {
             node_out_after_ms: defaults::out_after(),
             gateway_out_after_ms: defaults::gateway_out_after(),
             log_archive: defaults::log_archive(),
-            credentials_file: Some(self.root.join("credentials")),
+            credentials_file: Some(self.cluster_dir.join("credentials")),
             ready_listen: None,
             log_level: None,
             log_format: None,
@@ -332,9 +345,9 @@ impl Layout {
         socket_directory: &Path,
     ) -> Result<Vec<Vec<String>>> {
         let fabric = self.options.fabric.fabric;
-        let mut endpoints = vec![Vec::new(); node_ids.len()];
+        let mut endpoints_per_node = vec![Vec::new(); node_ids.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
-            for (endpoints_of_node, node_id) in endpoints.iter_mut().zip(node_ids) {
+            for (endpoints_of_node, node_id) in endpoints_per_node.iter_mut().zip(node_ids) {
                 endpoints_of_node.push(
                     socket_directory
                         .join(node_name(*node_id))
@@ -347,38 +360,39 @@ impl Layout {
         if fabric != Fabric::Only(Provider::Shm) {
             // Assign addresses by node id, so that a node added later continues the round-robin
             // order.
-            let hosts_by_node_index = assign_hosts_round_robin(
+            let ips_by_node_index = assign_ips_round_robin(
                 &self.options.fabric.node_addresses,
                 node_ids.iter().max().map_or(0, |max_id| *max_id as usize),
             );
-            let hosts: Vec<_> = node_ids
+            let node_ips: Vec<_> = node_ids
                 .iter()
-                .filter_map(|node_id| hosts_by_node_index.get(*node_id as usize - 1).copied())
+                .filter_map(|node_id| ips_by_node_index.get(*node_id as usize - 1).copied())
                 .collect();
             let reserved_addresses = [&self.plan.metadata[..], &self.s3_addresses()].concat();
-            for (endpoints_of_node, address) in endpoints
+            for (endpoints_of_node, address) in endpoints_per_node
                 .iter_mut()
-                .zip(find_free_addresses_on_hosts(&hosts, &reserved_addresses)?)
+                .zip(find_free_addresses(&node_ips, &reserved_addresses)?)
             {
                 endpoints_of_node.push(address.to_string());
             }
         }
-        Ok(endpoints)
+        Ok(endpoints_per_node)
     }
 
     /// Returns a node's `client_listen` option, which says where RDMA clients connect for direct
     /// reads. It lists the node's IP address with port 0 (any free port), and a Unix socket.
     fn node_client_listen_option(&self, node_id: u32, socket_directory: &Path) -> Vec<String> {
-        let hosts = assign_hosts_round_robin(&self.options.fabric.node_addresses, node_id as usize);
-        let network_address = hosts
+        let node_ips =
+            assign_ips_round_robin(&self.options.fabric.node_addresses, node_id as usize);
+        let network_address = node_ips
             .last()
             .map(|host| SocketAddr::new(*host, 0).to_string());
-        let socket = socket_directory
+        let socket_path = socket_directory
             .join(node_name(node_id))
             .with_extension("s3");
         network_address
             .into_iter()
-            .chain([socket.display().to_string()])
+            .chain([socket_path.display().to_string()])
             .collect()
     }
 
@@ -398,21 +412,21 @@ impl Layout {
             disks: vec![DiskSection {
                 id: node_id,
                 automatic_id: false,
-                dir: disk_dir(&self.root, node_id),
+                dir: disk_dir(&self.cluster_dir, node_id),
                 capacity: Some(self.plan.node_capacity),
                 replace_lost: true,
             }],
             // Use a smaller shard buffer pool than the default, because all nodes share this
             // machine's memory.
-            staging: ByteSize::mib(96),
+            staging: ByteSize::from_mib(96),
             client_listen: if direct_reads {
                 self.node_client_listen_option(node_id, socket_directory)
             } else {
                 Vec::new()
             },
-            client_memory: direct_reads.then(|| ByteSize::mib(128)),
+            client_memory: direct_reads.then(|| ByteSize::from_mib(128)),
             client_token_memory: ByteSize::default(),
-            segment: self.options.segment,
+            segment: self.options.segment_size,
             repair_memory: defaults::repair_memory(),
             repair_bandwidth: defaults::repair_bandwidth(),
             collect_rate: defaults::collect_rate(),
@@ -428,17 +442,17 @@ impl Layout {
 
     fn build_gateway_config(
         &self,
-        name: &str,
+        gateway_name: &str,
         listen_address: SocketAddr,
         socket_directory: &Path,
     ) -> GatewayFile {
         GatewayFile {
             cluster: self.cluster_section(),
-            name: Some(name.to_owned()),
+            name: Some(gateway_name.to_owned()),
             listen: listen_address.into(),
             console: self
                 .console_address()
-                .filter(|_| name == "gateway-1")
+                .filter(|_| gateway_name == "gateway-1")
                 .map(Into::into),
             drain: defaults::drain(),
             rdma_listen: Vec::new(),
@@ -457,12 +471,16 @@ impl Layout {
             region: self.plan.region.clone(),
             domain: self.options.domain.clone(),
             fabric: self.options.fabric.fabric.to_string(),
-            etag: self.options.etag.clone(),
+            etag: self.options.etag_algorithm.clone(),
             pool: defaults::pool(),
-            cache: self.options.cache,
+            cache: self.options.cache_size,
             codec: self.options.codec.clone(),
             node_down_after_ms: defaults::down_after(),
-            counters: Some(socket_directory.join(name).with_extension("counters")),
+            counters: Some(
+                socket_directory
+                    .join(gateway_name)
+                    .with_extension("counters"),
+            ),
             metrics: None,
             metrics_buckets: 0,
             log_level: None,
@@ -473,7 +491,7 @@ impl Layout {
             lifecycle_day: self.options.lifecycle_day,
             encrypt: self.options.encrypt,
             sse_c_without_tls: self.options.sse_c_without_tls,
-            sigv2: self.options.sigv2.clone(),
+            sigv2: self.options.sigv2_mode.clone(),
             tls: self.options.tls.clone(),
             local_identity_providers: false,
             identity_providers: Vec::new(),
@@ -481,20 +499,18 @@ impl Layout {
             proxies: None,
             master_key_file: self.master_key_file.clone(),
             bucket_logs_every: defaults::bucket_logs_every(),
-            events: self.options.events.clone(),
+            events: self.options.event_destinations.clone(),
             kms: self.options.kms.clone(),
-            audit: self
-                .options
-                .audit_log
-                .as_deref()
-                .map(|log_path| AuditSection::for_file(audit_log_path(log_path, name))),
+            audit: self.options.audit_log_path.as_deref().map(|log_path| {
+                AuditSection::for_file(gateway_audit_log_path(log_path, gateway_name))
+            }),
         }
     }
 }
 
 /// Returns a gateway's audit log path. The first gateway uses `log_path`; the others prefix the
 /// file name with their own name, as in `gateway-2-audit.log`.
-fn audit_log_path(log_path: &Path, gateway_name: &str) -> PathBuf {
+fn gateway_audit_log_path(log_path: &Path, gateway_name: &str) -> PathBuf {
     let file_name = log_path.file_name().unwrap_or_default().to_string_lossy();
     if gateway_name == "gateway-1" {
         log_path.to_owned()
@@ -507,18 +523,18 @@ fn node_name(node_id: u32) -> String {
     format!("node-{node_id:02}")
 }
 
-pub(crate) fn meta_dir(root: &Path, replica_id: u64) -> PathBuf {
-    root.join(format!("meta-{replica_id}")).join("data")
+pub(crate) fn meta_dir(cluster_dir: &Path, replica_id: u64) -> PathBuf {
+    cluster_dir.join(format!("meta-{replica_id}")).join("data")
 }
 
-pub(crate) fn disk_dir(root: &Path, node_id: u32) -> PathBuf {
-    node_dir(root, node_id).join("target")
+pub(crate) fn disk_dir(cluster_dir: &Path, node_id: u32) -> PathBuf {
+    node_dir(cluster_dir, node_id).join("target")
 }
 
-/// Returns the Unix sockets on which the gateways of the cluster in `root` serve their metrics.
-pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
-    let plan = config::read(&root.join("cluster.toml"))?;
-    let socket_directory = socket_dir(&root.canonicalize().with_path(root)?, &plan);
+/// Returns the Unix sockets on which the gateways of the cluster in `cluster_dir` serve their metrics.
+pub fn metrics_sockets(cluster_dir: &Path) -> Result<Vec<PathBuf>> {
+    let plan = config::read_toml_file(&cluster_dir.join("cluster.toml"))?;
+    let socket_directory = socket_dir(&cluster_dir.canonicalize().with_path(cluster_dir)?, &plan);
     let entries = match fs::read_dir(&socket_directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_path(&socket_directory)?,
@@ -533,8 +549,8 @@ pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Locks the cluster's directory against other processes until the returned file is dropped.
-pub fn lock_cluster_dir(root: &Path) -> Result<File> {
-    let path = root.join("lock");
+pub fn lock_cluster_dir(cluster_dir: &Path) -> Result<File> {
+    let path = cluster_dir.join("lock");
     let file = File::options()
         .create(true)
         .truncate(false)
@@ -545,7 +561,7 @@ pub fn lock_cluster_dir(root: &Path) -> Result<File> {
         bail!(
             "a cluster is already running in {}; stop it first, or choose another directory with \
              --data",
-            root.display()
+            cluster_dir.display()
         );
     }
     Ok(file)
@@ -554,8 +570,8 @@ pub fn lock_cluster_dir(root: &Path) -> Result<File> {
 /// Returns the directory for the cluster's Unix sockets. This is normally `run` in the cluster's
 /// directory. If that would make the socket paths too long, it is `tenfour-<cluster id>` in the
 /// system's temporary directory.
-fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
-    let run_dir = root.join("run");
+fn socket_dir(cluster_dir: &Path, plan: &Plan) -> PathBuf {
+    let run_dir = cluster_dir.join("run");
     if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
         run_dir
     } else {
@@ -565,8 +581,8 @@ fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
 
 /// Creates the directory that `socket_dir` returns, and returns its path. Only the process that
 /// runs the cluster may call this.
-fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
-    let dir = socket_dir(root, plan);
+fn create_socket_dir(cluster_dir: &Path, plan: &Plan) -> Result<PathBuf> {
+    let dir = socket_dir(cluster_dir, plan);
     create_private(&dir).context("failed to create the directory for the cluster's sockets")?;
     Ok(dir)
 }

@@ -5,7 +5,7 @@
 //! Invariant: node ids only increase. A removed node's id is never reused, and its directory is
 //! left for the operator to delete.
 
-use super::{Layout, LocalClusterOptions, create_socket_dir, node_name};
+use super::{ClusterLayout, LocalClusterOptions, create_socket_dir, node_name};
 use crate::config::{self, Credentials, MetaFile, Plan};
 use crate::files::PathContext;
 use crate::log::report_info;
@@ -18,11 +18,11 @@ use std::path::Path;
 /// Maximum number of node processes on one machine.
 pub(super) const NODES_MAX: u32 = 64;
 
-impl Layout {
+impl ClusterLayout {
     /// Clears `bootstrap` in the configuration of meta-1, the only replica that ever has it set.
     /// Then no second cluster is bootstrapped, even if all replicas lose their data.
     pub fn mark_bootstrapped(&self) -> Result<()> {
-        self.write_config(
+        self.write_process_config(
             "meta-1",
             &MetaFile {
                 bootstrap: false,
@@ -34,8 +34,12 @@ impl Layout {
     /// Removes the marker files that record a completed bootstrap, and that prevent a second one.
     /// Called when no node holds data, so that a cluster whose directories were emptied can
     /// bootstrap again. A replica that still has its data recreates the markers.
-    pub(super) fn remove_bootstrap_markers(&self, replica_name: &str, dir: &Path) -> Result<()> {
-        for marker in bootstrap_marker_paths(&self.config_file(replica_name), dir) {
+    pub(super) fn remove_bootstrap_markers(
+        &self,
+        replica_name: &str,
+        replica_dir: &Path,
+    ) -> Result<()> {
+        for marker in bootstrap_marker_paths(&self.config_file(replica_name), replica_dir) {
             match fs::remove_file(&marker) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(error)
@@ -49,7 +53,7 @@ impl Layout {
 
     /// Rereads the plan, and writes configuration files for the nodes that were added to it.
     pub fn reload_plan(&mut self) -> Result<()> {
-        let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
+        let plan: Plan = config::read_toml_file(&self.cluster_dir.join("cluster.toml"))?;
         let old_node_ids = self.plan.node_ids();
         let added_node_ids: Vec<u32> = plan
             .node_ids()
@@ -57,7 +61,10 @@ impl Layout {
             .filter(|node_id| !old_node_ids.contains(node_id))
             .collect();
         if !added_node_ids.is_empty() {
-            self.write_node_configs(&added_node_ids, &create_socket_dir(&self.root, &self.plan)?)?;
+            self.write_node_configs(
+                &added_node_ids,
+                &create_socket_dir(&self.cluster_dir, &self.plan)?,
+            )?;
         }
         (self.plan.nodes, self.plan.removed) = (plan.nodes, plan.removed);
         Ok(())
@@ -69,9 +76,9 @@ impl Layout {
 pub(super) fn check_options_match_cluster(
     plan: &Plan,
     options: &LocalClusterOptions,
-    root: &Path,
+    cluster_dir: &Path,
 ) -> Result<()> {
-    let dir = root.display();
+    let dir = cluster_dir.display();
     if plan.format != 1 {
         bail!(
             "{dir}: cluster.toml has format version {}, which needs a newer release of tenfour",
@@ -99,7 +106,7 @@ pub(super) fn check_options_match_cluster(
             plan.region
         );
     }
-    let stored_credentials: Credentials = config::read(&root.join("credentials"))?;
+    let stored_credentials: Credentials = config::read_toml_file(&cluster_dir.join("credentials"))?;
     match &options.credentials {
         Some(requested_credentials)
             if requested_credentials.access_key != stored_credentials.access_key =>
@@ -122,9 +129,9 @@ pub(super) fn check_options_match_cluster(
     Ok(())
 }
 
-/// Adds nodes to the plan of the cluster in `root`, and returns their ids.
-pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
-    update_plan(root, |plan| {
+/// Adds nodes to the plan of the cluster in `cluster_dir`, and returns their ids.
+pub fn add_nodes(cluster_dir: &Path, count: u32) -> Result<Vec<u32>> {
+    update_plan(cluster_dir, |plan| {
         let node_count = plan.node_ids().len() as u32;
         if count == 0 || node_count.saturating_add(count) > NODES_MAX {
             bail!(
@@ -140,8 +147,8 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
 
 /// Removes a node from the plan, which makes a running `tenfour up` stop its process. Returns
 /// whether the node was in the plan.
-pub fn remove_node(root: &Path, node_id: u32) -> Result<bool> {
-    update_plan(root, |plan| {
+pub fn remove_node(cluster_dir: &Path, node_id: u32) -> Result<bool> {
+    update_plan(cluster_dir, |plan| {
         let was_in_plan = plan.node_ids().contains(&node_id);
         if was_in_plan {
             plan.removed.push(node_id);
@@ -151,25 +158,32 @@ pub fn remove_node(root: &Path, node_id: u32) -> Result<bool> {
 }
 
 /// Updates the plan under a lock on the directory, which serializes changes across processes.
-fn update_plan<T>(root: &Path, apply_change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
-    let path = root.join("cluster.toml");
-    let dir = File::open(root)
-        .with_context(|| format!("failed to update the cluster plan in {}", root.display()))?;
-    dir.lock().with_path(root)?;
-    let mut plan: Plan = config::read(&path)?;
+fn update_plan<T>(
+    cluster_dir: &Path,
+    apply_change: impl FnOnce(&mut Plan) -> Result<T>,
+) -> Result<T> {
+    let path = cluster_dir.join("cluster.toml");
+    let dir_handle = File::open(cluster_dir).with_context(|| {
+        format!(
+            "failed to update the cluster plan in {}",
+            cluster_dir.display()
+        )
+    })?;
+    dir_handle.lock().with_path(cluster_dir)?;
+    let mut plan: Plan = config::read_toml_file(&path)?;
     let outcome = apply_change(&mut plan)?;
-    config::write_private(&path, &plan)?;
+    config::write_private_toml(&path, &plan)?;
     Ok(outcome)
 }
 
-pub fn node_dir(root: &Path, node_id: u32) -> std::path::PathBuf {
-    root.join(node_name(node_id))
+pub fn node_dir(cluster_dir: &Path, node_id: u32) -> std::path::PathBuf {
+    cluster_dir.join(node_name(node_id))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::{counter_sockets, socket_dir};
+    use crate::local::layout::{metrics_sockets, socket_dir};
     use std::os::unix::fs::{MetadataExt, chown, symlink};
     use tenfour_report::units::ByteSize;
 
@@ -186,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn listing_counter_sockets_creates_no_directory() {
+    fn listing_metrics_sockets_creates_no_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let root = dir.path().join("long".repeat(30));
-        std::fs::create_dir(&root).unwrap();
+        let cluster_dir = dir.path().join("long".repeat(30));
+        std::fs::create_dir(&cluster_dir).unwrap();
         let plan = sample_plan(rand::random());
-        config::write_private(&root.join("cluster.toml"), &plan).unwrap();
-        assert!(counter_sockets(&root).unwrap().is_empty());
-        assert!(!socket_dir(&root, &plan).exists());
+        config::write_private_toml(&cluster_dir.join("cluster.toml"), &plan).unwrap();
+        assert!(metrics_sockets(&cluster_dir).unwrap().is_empty());
+        assert!(!socket_dir(&cluster_dir, &plan).exists());
     }
 
     /// Simulates `sudo tenfour admin node add`.
@@ -204,7 +218,7 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let plan_path = dir.path().join("cluster.toml");
-        config::write_private(&plan_path, &sample_plan(0)).unwrap();
+        config::write_private_toml(&plan_path, &sample_plan(0)).unwrap();
         chown(&plan_path, Some(65_534), Some(65_534)).unwrap();
         // `add_nodes` and `remove_node` must not follow symlinks that the cluster's unprivileged
         // user has created.
@@ -215,8 +229,8 @@ mod tests {
         }
         assert_eq!(add_nodes(dir.path(), 1).unwrap(), [4]);
         assert!(remove_node(dir.path(), 2).unwrap());
-        let metadata = plan_path.metadata().unwrap();
-        assert_eq!((metadata.uid(), metadata.gid()), (65_534, 65_534));
+        let file_metadata = plan_path.metadata().unwrap();
+        assert_eq!((file_metadata.uid(), file_metadata.gid()), (65_534, 65_534));
         assert_eq!(root_owned_file.metadata().unwrap().uid(), 0);
         assert_eq!(std::fs::read_to_string(&root_owned_file).unwrap(), "secret");
     }

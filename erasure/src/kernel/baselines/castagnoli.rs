@@ -167,15 +167,16 @@ mod tests {
             });
             let data = data.each_ref().map(|shard| &shard[..]);
             let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_line_count * 64]);
-            let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-            let crcs = encoder.encode_block(&data, &mut outputs, 0..cache_line_count * 64, false);
+            let mut parity_slices = parity.each_mut().map(|shard| &mut shard[..]);
+            let crcs =
+                encoder.encode_block(&data, &mut parity_slices, 0..cache_line_count * 64, false);
             let shards = data
                 .into_iter()
                 .chain(parity.iter().map(|shard| &shard[..]));
-            let expected =
+            let expected_crcs =
                 shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
             assert!(
-                expected.eq(crcs),
+                expected_crcs.eq(crcs),
                 "CRC mismatch for shards of {cache_line_count} cache lines"
             );
         }

@@ -69,7 +69,7 @@ impl IsaL {
         let library =
             unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
         // SAFETY: the functions have had these types in all versions of `erasure_code.h`.
-        let symbols = unsafe {
+        let function_pointers = unsafe {
             let encode_data = library
                 .get::<EncodeDataFn>(encode_symbol)
                 .ok()
@@ -79,7 +79,7 @@ impl IsaL {
                 .filter_map(|name| library.get::<InitTablesFn>(*name).ok());
             encode_data.zip(init_functions.next().map(|symbol| *symbol))
         };
-        let (encode_data, init_tables) = symbols.ok_or_else(|| {
+        let (encode_data, init_tables) = function_pointers.ok_or_else(|| {
             load_error(format!(
                 "missing symbol: the library must export {encode_symbol} and an init function ({})",
                 init_symbol_candidates.join(" or ")
@@ -94,17 +94,17 @@ impl IsaL {
 
     /// Expands a matrix, which has one row per output, into ISA-L's lookup tables.
     pub(crate) fn build_tables(&self, rows: &[[u8; DATA_SHARDS]]) -> IsaLTables {
-        let mut matrix = rows.concat();
+        let mut coefficients = rows.concat();
         let mut tables = IsaLTables {
-            bytes: vec![0; TABLE_BYTES * matrix.len()],
+            bytes: vec![0; TABLE_BYTES * coefficients.len()],
             rows: rows.len(),
         };
-        // SAFETY: `tables` has `TABLE_BYTES` bytes for each byte of `matrix`, as ISA-L requires.
+        // SAFETY: `tables` has `TABLE_BYTES` bytes for each byte of `coefficients`, as ISA-L requires.
         unsafe {
             (self.init_tables)(
                 DATA_SHARDS as c_int,
                 rows.len() as c_int,
-                matrix.as_mut_ptr(),
+                coefficients.as_mut_ptr(),
                 tables.bytes.as_mut_ptr(),
             );
         }

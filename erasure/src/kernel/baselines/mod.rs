@@ -12,5 +12,5 @@ mod traffic;
 pub(crate) use {castagnoli::Crc32cEncoder, traffic::TrafficGenerator};
 pub(crate) use {
     isal::{IsaL, IsaLLoadError, IsaLTables},
-    pages::Pages,
+    pages::HugePageBuffer,
 };

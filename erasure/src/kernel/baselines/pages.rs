@@ -11,7 +11,7 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// A private anonymous mapping.
 #[derive(Debug)]
-pub(crate) struct Pages {
+pub(crate) struct HugePageBuffer {
     mapping: *mut u8,
     mapping_bytes: usize,
     /// Offset of the first 2 MiB boundary in the mapping. The usable bytes start there.
@@ -19,7 +19,7 @@ pub(crate) struct Pages {
     usable_bytes: usize,
 }
 
-impl Pages {
+impl HugePageBuffer {
     /// Maps `usable_bytes` of zeroed memory, aligned to 2 MiB.
     pub(crate) fn new(usable_bytes: usize) -> io::Result<Self> {
         let mapping_bytes = usable_bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
@@ -47,7 +47,7 @@ impl Pages {
     }
 }
 
-impl Deref for Pages {
+impl Deref for HugePageBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -59,7 +59,7 @@ impl Deref for Pages {
     }
 }
 
-impl DerefMut for Pages {
+impl DerefMut for HugePageBuffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: the slice is valid for the same reasons as in `deref`, and `self` is borrowed
         // exclusively.
@@ -69,7 +69,7 @@ impl DerefMut for Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for HugePageBuffer {
     fn drop(&mut self) {
         // SAFETY: the mapping is ours, and no borrow of it outlives `self`.
         let _ = unsafe { munmap(self.mapping.cast(), self.mapping_bytes) };

@@ -29,7 +29,7 @@ pub(crate) struct CpuSupport(());
 impl TrafficGenerator {
     /// Returns a generator for each register width that this CPU supports.
     pub(crate) fn all() -> Vec<Self> {
-        let generators = [
+        let candidates = [
             (
                 is_x86_feature_detected!("avx2"),
                 Self::Bits256(CpuSupport(())),
@@ -39,7 +39,7 @@ impl TrafficGenerator {
                 Self::Bits512(CpuSupport(())),
             ),
         ];
-        generators
+        candidates
             .into_iter()
             .filter_map(|(is_supported, generator)| is_supported.then_some(generator))
             .collect()
@@ -115,7 +115,9 @@ impl TrafficGenerator {
                         shard_bytes,
                     );
                 }
-                (_, output_count, _) => panic!("the memory traffic generator needs 1 or 4 output shards, got {output_count}"),
+                (_, output_count, _) => panic!(
+                    "the memory traffic generator needs 1 or 4 output shards, got {output_count}"
+                ),
             }
         }
     }
@@ -198,13 +200,17 @@ unsafe fn generate_traffic<V: KeepAlive, const OUTPUT_COUNT: usize, const STREAM
     unsafe {
         let mut offset = 0;
         while offset < shard_bytes {
-            let values = load_all::<V>(sources, offset);
+            let source_vectors = load_all::<V>(sources, offset);
             let mut source_index = 0;
             while source_index < DATA_SHARDS {
-                values[source_index].keep_alive();
+                source_vectors[source_index].keep_alive();
                 source_index += 1;
             }
-            store_all::<V, OUTPUT_COUNT, STREAM>(&[values[0]; OUTPUT_COUNT], outputs, offset);
+            store_all::<V, OUTPUT_COUNT, STREAM>(
+                &[source_vectors[0]; OUTPUT_COUNT],
+                outputs,
+                offset,
+            );
             offset += V::BYTES;
         }
         if STREAM {

@@ -142,23 +142,23 @@ impl Words for WordVector {
 
     #[inline(always)]
     unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
-        let mut words = [0_u32; 8];
+        let mut state_words = [0_u32; 8];
         let mut lane = 0;
         while lane < 8 {
-            words[lane] = stream_states[lane][state_word_index];
+            state_words[lane] = stream_states[lane][state_word_index];
             lane += 1;
         }
         // SAFETY: the CPU supports the instruction set; the array is 32 bytes.
-        Self(unsafe { _mm256_loadu_si256(words.as_ptr().cast()) })
+        Self(unsafe { _mm256_loadu_si256(state_words.as_ptr().cast()) })
     }
 
     #[inline(always)]
     unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
         // SAFETY: both types are 32 bytes, and any bit pattern is a valid `u32`.
-        let words: [u32; 8] = unsafe { std::mem::transmute(self.0) };
+        let state_words: [u32; 8] = unsafe { std::mem::transmute(self.0) };
         let mut lane = 0;
         while lane < 8 {
-            stream_states[lane][state_word_index] = words[lane];
+            stream_states[lane][state_word_index] = state_words[lane];
             lane += 1;
         }
     }

@@ -16,13 +16,13 @@ pub(super) struct Lanes<const N: usize>([u32; N]);
 impl<const N: usize> Lanes<N> {
     #[inline(always)]
     fn zip_with(self, other: Self, operation: impl Fn(u32, u32) -> u32) -> Self {
-        let mut result = self.0;
+        let mut result_words = self.0;
         let mut lane = 0;
         while lane < N {
-            result[lane] = operation(self.0[lane], other.0[lane]);
+            result_words[lane] = operation(self.0[lane], other.0[lane]);
             lane += 1;
         }
-        Self(result)
+        Self(result_words)
     }
 
     #[inline(always)]
@@ -158,11 +158,15 @@ kernel!(Portable4, "portable", WordVector, WordVector, min_streams 3);
 /// remainder.
 pub(crate) fn compress(md5_state: &mut Chain, input: &[u8]) {
     let mut lane_states = [*md5_state; LANES_MAX];
-    let inputs = [input.as_ptr(); LANES_MAX];
+    let input_pointers = [input.as_ptr(); LANES_MAX];
     // SAFETY: uses only portable instructions, and the block count is derived from the length of
     // `input`.
     unsafe {
-        super::advance::<Lanes<1>>(&mut lane_states, &inputs, input.len() / super::BLOCK_BYTES);
+        super::advance::<Lanes<1>>(
+            &mut lane_states,
+            &input_pointers,
+            input.len() / super::BLOCK_BYTES,
+        );
     }
     *md5_state = lane_states[0];
 }

@@ -31,7 +31,7 @@ pub(super) unsafe fn compress_and_fold_crc(
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // To continue from `previous_crc`, XOR its complement into the first 8 bytes of the input. A
     // CRC-64/NVME ends by inverting all bits, and the complement undoes that inversion.
-    let (mut crc_state, mut first_chunk_xor) = (
+    let (mut crc_state, mut pending_initial_crc) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),
     );
@@ -40,14 +40,14 @@ pub(super) unsafe fn compress_and_fold_crc(
         unsafe { advance::<Lanes<1>>(&mut lane_states, &[block.as_ptr(); LANES_MAX], 1) };
         for chunk in block.chunks_exact(FOLD_BYTES) {
             // SAFETY: the chunk has 16 bytes, and the load needs no alignment.
-            let data = unsafe { _mm_loadu_si128(chunk.as_ptr().cast()) };
+            let chunk_vector = unsafe { _mm_loadu_si128(chunk.as_ptr().cast()) };
             let low_product = _mm_clmulepi64_si128::<0x00>(crc_state, fold_constant_vector);
             let high_product = _mm_clmulepi64_si128::<0x11>(crc_state, fold_constant_vector);
             crc_state = _mm_xor_si128(
                 _mm_xor_si128(low_product, high_product),
-                _mm_xor_si128(data, first_chunk_xor),
+                _mm_xor_si128(chunk_vector, pending_initial_crc),
             );
-            first_chunk_xor = _mm_setzero_si128();
+            pending_initial_crc = _mm_setzero_si128();
         }
     }
     *md5_state = lane_states[0];

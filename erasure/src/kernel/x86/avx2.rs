@@ -54,13 +54,13 @@ impl Vector for V {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             let nibble_mask = _mm256_set1_epi8(15);
-            let low_nibble_table =
+            let low_nibble_products =
                 _mm256_shuffle_epi8(low_nibble_table, _mm256_and_si256(self.0, nibble_mask));
-            let high_nibble_table = _mm256_shuffle_epi8(
+            let high_nibble_products = _mm256_shuffle_epi8(
                 high_nibble_table,
                 _mm256_and_si256(_mm256_srli_epi64::<4>(self.0), nibble_mask),
             );
-            Self(_mm256_xor_si256(low_nibble_table, high_nibble_table))
+            Self(_mm256_xor_si256(low_nibble_products, high_nibble_products))
         }
     }
 

@@ -42,9 +42,9 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn multiply(self, factor: __m256i) -> Self {
+    unsafe fn multiply(self, bit_matrix: __m256i) -> Self {
         // SAFETY: the CPU supports the instruction set.
-        Self(unsafe { _mm256_gf2p8affine_epi64_epi8::<0>(self.0, factor) })
+        Self(unsafe { _mm256_gf2p8affine_epi64_epi8::<0>(self.0, bit_matrix) })
     }
 
     #[inline(always)]

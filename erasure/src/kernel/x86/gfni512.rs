@@ -46,9 +46,9 @@ impl Vector for V {
     }
 
     #[inline(always)]
-    unsafe fn multiply(self, factor: __m512i) -> Self {
+    unsafe fn multiply(self, bit_matrix: __m512i) -> Self {
         // SAFETY: the CPU supports the instruction set.
-        Self(unsafe { _mm512_gf2p8affine_epi64_epi8::<0>(self.0, factor) })
+        Self(unsafe { _mm512_gf2p8affine_epi64_epi8::<0>(self.0, bit_matrix) })
     }
 
     #[inline(always)]
@@ -102,7 +102,7 @@ mod tests {
     use crate::kernel::Kernel;
 
     #[test]
-    fn folded_crcs_match_a_separate_pass() {
+    fn encode_block_crcs_match_crc64() {
         let Some(Gfni512 {
             has_carryless_multiply,
         }) = Gfni512::detect()
@@ -124,16 +124,21 @@ mod tests {
             for has_carryless_multiply in [false, has_carryless_multiply] {
                 let mut parity: [Vec<u8>; 4] =
                     std::array::from_fn(|_| vec![0; cache_line_count * 64]);
-                let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-                let checksums = Gfni512 {
+                let mut parity_slices = parity.each_mut().map(|shard| &mut shard[..]);
+                let shard_crcs = Gfni512 {
                     has_carryless_multiply,
                 }
-                .encode_block(&data, &mut outputs, 0..cache_line_count * 64, true);
+                .encode_block(
+                    &data,
+                    &mut parity_slices,
+                    0..cache_line_count * 64,
+                    true,
+                );
                 let shards = data
                     .into_iter()
                     .chain(parity.iter().map(|shard| &shard[..]));
                 assert!(
-                    shards.map(crc64).eq(checksums),
+                    shards.map(crc64).eq(shard_crcs),
                     "CRC mismatch for shards of {cache_line_count} cache lines (VPCLMULQDQ: {has_carryless_multiply})"
                 );
             }

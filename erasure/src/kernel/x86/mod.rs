@@ -23,11 +23,11 @@ pub(super) fn all() -> Vec<Box<dyn Kernel>> {
     fn boxed<K: Kernel + 'static>(kernel: K) -> Box<dyn Kernel> {
         Box::new(kernel)
     }
-    let kernels = [
+    let detected_kernels = [
         gfni512::Gfni512::detect().map(boxed),
         gfni256::Gfni256::detect().map(boxed),
         avx2::Avx2::detect().map(boxed),
         ssse3::Ssse3::detect().map(boxed),
     ];
-    kernels.into_iter().flatten().collect()
+    detected_kernels.into_iter().flatten().collect()
 }

@@ -45,13 +45,13 @@ impl Vector for V {
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             let nibble_mask = _mm_set1_epi8(15);
-            let low_nibble_table =
+            let low_nibble_products =
                 _mm_shuffle_epi8(low_nibble_table, _mm_and_si128(self.0, nibble_mask));
-            let high_nibble_table = _mm_shuffle_epi8(
+            let high_nibble_products = _mm_shuffle_epi8(
                 high_nibble_table,
                 _mm_and_si128(_mm_srli_epi64::<4>(self.0), nibble_mask),
             );
-            Self(_mm_xor_si128(low_nibble_table, high_nibble_table))
+            Self(_mm_xor_si128(low_nibble_products, high_nibble_products))
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 /// Holds at most one running full backup, which is aborted on drop.
 #[derive(Default)]
 pub(super) struct FullBackupTask {
-    task: JoinSet<Result<BackupInfo, BackupError>>,
+    join_set: JoinSet<Result<BackupInfo, BackupError>>,
     /// 0 until the number is allocated.
     backup_number: Arc<AtomicU64>,
     /// Whether the backup runs at the low background rate. It does if incremental backups were
@@ -25,22 +25,22 @@ impl FullBackupTask {
     where
         F: Future<Output = Result<BackupInfo, BackupError>> + Send + 'static,
     {
-        let (mut task, backup_number) = (JoinSet::new(), Arc::<AtomicU64>::default());
-        task.spawn(run_backup(Arc::clone(&backup_number)));
+        let (mut join_set, backup_number) = (JoinSet::new(), Arc::<AtomicU64>::default());
+        join_set.spawn(run_backup(Arc::clone(&backup_number)));
         Self {
-            task,
+            join_set,
             backup_number,
             is_throttled,
         }
     }
 
     pub(super) fn is_running(&self) -> bool {
-        !self.task.is_empty()
+        !self.join_set.is_empty()
     }
 
     /// If the backup has finished, returns its number and its error, if any.
     pub(super) fn try_join(&mut self) -> Option<(u64, Option<BackupError>)> {
-        let result = self.task.try_join_next()?;
+        let result = self.join_set.try_join_next()?;
         Some((self.backup_number(), result.ok().and_then(Result::err)))
     }
 
@@ -72,8 +72,8 @@ mod tests {
         for is_throttled in [true, false] {
             let drop_probe = Arc::new(());
             let task_probe = Arc::clone(&drop_probe);
-            let mut full_backup = FullBackupTask::start(is_throttled, |number| async move {
-                number.store(7, Ordering::Relaxed);
+            let mut full_backup = FullBackupTask::start(is_throttled, |backup_number| async move {
+                backup_number.store(7, Ordering::Relaxed);
                 let _probe = task_probe;
                 pending().await
             });

@@ -35,7 +35,7 @@ pub(super) struct BackupHold {
 
 impl BackupHold {
     /// Renews the lease, and releases data that was replaced before `newest_backup`.
-    pub(super) async fn advance(
+    pub(super) async fn advance_to_backup(
         &mut self,
         gateway: &Gateway,
         newest_backup: &BackupInfo,
@@ -48,8 +48,8 @@ impl BackupHold {
                 .applied_indexes
                 .iter()
                 .filter(|(group, _)| *group != MetaGroupId(0));
-            for (group, applied_index) in group_log_indexes {
-                release_data_replaced_before(gateway, lease_id, *group, *applied_index).await?;
+            for (group_id, applied_index) in group_log_indexes {
+                release_data_replaced_before(gateway, lease_id, *group_id, *applied_index).await?;
             }
             self.watermark_backup_number = newest_backup.number;
         }
@@ -156,7 +156,7 @@ async fn release_data_replaced_before(
     };
     let envelope = Envelope {
         id: command_ticket.id(),
-        config: ConfigVersion(u64::MAX),
+        config_version: ConfigVersion(u64::MAX),
         command,
     };
     let reply = gateway.metadata().commit(group_id, envelope).await;

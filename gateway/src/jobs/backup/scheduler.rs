@@ -60,13 +60,13 @@ impl Gateway {
         backup_interval: Duration,
         retention: Duration,
     ) -> BackupScheduler {
-        let is_enabled = !backup_interval.is_zero();
+        let are_automatic_backups_enabled = !backup_interval.is_zero();
         let scheduler = SchedulerTask {
             gateway: self.clone(),
-            is_enabled,
+            are_automatic_backups_enabled,
             retention,
             observed_backups: ObservedBackups::new(
-                if is_enabled {
+                if are_automatic_backups_enabled {
                     backup_interval
                 } else {
                     MANUAL_BACKUP_HOLD_DURATION / HOLD_MAX_INTERVALS
@@ -85,7 +85,7 @@ impl Gateway {
 
 struct SchedulerTask {
     gateway: Gateway,
-    is_enabled: bool,
+    are_automatic_backups_enabled: bool,
     retention: Duration,
     observed_backups: ObservedBackups,
     backup_hold: BackupHold,
@@ -108,7 +108,7 @@ struct ObservedBackups {
     /// The number of the most recently started full backup, and when it was first observed.
     last_full_started: (u64, Instant),
     /// Full backups started since the last one completed.
-    full_backup_attempts: u32,
+    full_backup_attempt_count: u32,
     /// Backup number of this gateway's most recent failed or cancelled attempt.
     last_failed_number: u64,
     /// The current backoff after a failure, and when it ends. Retries are rate-limited because each
@@ -119,7 +119,7 @@ struct ObservedBackups {
 impl SchedulerTask {
     async fn run(mut self) {
         let poll_interval = self.observed_backups.poll_interval();
-        let space_check_interval = if self.is_enabled {
+        let space_check_interval = if self.are_automatic_backups_enabled {
             SPACE_CHECK_INTERVAL
         } else {
             poll_interval
@@ -130,7 +130,7 @@ impl SchedulerTask {
                 sleep(space_check_interval.min(next_poll_at - Instant::now())).await;
                 self.release_hold_if_disk_full().await;
             }
-            let series = match SeriesStatus::read(&self.gateway, self.retention).await {
+            let series_status = match SeriesStatus::read(&self.gateway, self.retention).await {
                 Ok(series) => series,
                 Err(error) => {
                     tracing::warn!(%error, "failed to determine the age of the metadata backup");
@@ -138,25 +138,25 @@ impl SchedulerTask {
                 }
             };
             self.observed_backups
-                .observe_backups(&series.backup_series.backups, Instant::now());
+                .observe_backups(&series_status.backup_series.backups, Instant::now());
             self.observed_backups
-                .observe_full_backups(&series.backup_series, Instant::now());
-            self.update_backup_hold(&series).await;
-            if !self.is_enabled {
+                .observe_full_backups(&series_status.backup_series, Instant::now());
+            self.update_backup_hold(&series_status).await;
+            if !self.are_automatic_backups_enabled {
                 continue;
             }
-            if series.supports_increments {
-                self.take_due_backups(&series).await;
+            if series_status.supports_increments {
+                self.take_due_backups(&series_status).await;
             } else if self
                 .observed_backups
-                .is_backup_due(&series.backup_series.backups, Instant::now())
+                .is_backup_due(&series_status.backup_series.backups, Instant::now())
             {
                 let result = self
                     .gateway
-                    .back_up_full(&series, None, &AtomicU64::default())
+                    .back_up_full(&series_status, None, &AtomicU64::default())
                     .await;
                 self.handle_backup_result(
-                    series.backup_series.backups.last_started_number + 1,
+                    series_status.backup_series.backups.last_started_number + 1,
                     result.err(),
                 );
             }
@@ -165,17 +165,17 @@ impl SchedulerTask {
 
     /// Takes an incremental backup if one is due, and starts a full backup in the background if one
     /// is needed.
-    async fn take_due_backups(&mut self, series: &SeriesStatus) {
+    async fn take_due_backups(&mut self, series_status: &SeriesStatus) {
         while let Some((backup_number, backup_error)) = self.full_backup.try_join() {
             self.handle_backup_result(backup_number, backup_error);
         }
-        let backups = &series.backup_series.backups;
+        let backups = &series_status.backup_series.backups;
         let (newest_number, can_take_incremental) = (
             backups.newest().map(|backup| backup.number),
-            self.can_take_incremental(series),
+            self.can_take_incremental(series_status),
         );
         if can_take_incremental && self.observed_backups.is_backup_due(backups, Instant::now()) {
-            match self.gateway.back_up_incremental(series).await {
+            match self.gateway.back_up_incremental(series_status).await {
                 Ok(Some(_)) => {}
                 // The newest backup is not a usable base. A later poll starts a full backup, unless
                 // another gateway has taken a newer backup by then.
@@ -199,7 +199,7 @@ impl SchedulerTask {
         }
         if self.full_backup.is_running()
             || self.observed_backups.is_full_backup_in_progress(
-                series,
+                series_status,
                 can_take_incremental,
                 Instant::now(),
             )
@@ -207,19 +207,19 @@ impl SchedulerTask {
             return;
         }
         let needs_full_backup = match load_lost_disks(&self.gateway).await {
-            Ok(lost_disks) => !can_take_incremental || series.needs_full_backup(&lost_disks),
+            Ok(lost_disks) => !can_take_incremental || series_status.needs_full_backup(&lost_disks),
             Err(_) => false,
         };
         if needs_full_backup && self.observed_backups.is_backoff_over(Instant::now()) {
             let (gateway, retention) = (self.gateway.clone(), self.retention);
             self.full_backup =
-                FullBackupTask::start(can_take_incremental, |started_number| async move {
-                    let series = SeriesStatus::read(&gateway, retention).await?;
+                FullBackupTask::start(can_take_incremental, |backup_number_out| async move {
+                    let series_status = SeriesStatus::read(&gateway, retention).await?;
                     gateway
                         .back_up_full(
-                            &series,
-                            Some(series.full_backup_rate_limit(can_take_incremental)),
-                            &started_number,
+                            &series_status,
+                            Some(series_status.full_backup_rate_limit(can_take_incremental)),
+                            &backup_number_out,
                         )
                         .await
                 });
@@ -227,8 +227,8 @@ impl SchedulerTask {
     }
 
     /// Whether the next backup can be incremental, as far as this gateway knows.
-    fn can_take_incremental(&self, series: &SeriesStatus) -> bool {
-        let base_number = series
+    fn can_take_incremental(&self, series_status: &SeriesStatus) -> bool {
+        let base_number = series_status
             .increment_base()
             .map(|(newest_backup, _)| newest_backup.number);
         base_number.is_some() && self.unusable_base_number != base_number
@@ -249,18 +249,20 @@ impl SchedulerTask {
     ///
     /// A failed attempt also creates a hold. If no backup has ever completed, that hold is released
     /// after the same period.
-    async fn update_backup_hold(&mut self, series: &SeriesStatus) {
-        let (now, backups) = (Instant::now(), &series.backup_series.backups);
+    async fn update_backup_hold(&mut self, series_status: &SeriesStatus) {
+        let (now, backups) = (Instant::now(), &series_status.backup_series.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
         let is_in_progress = self.observed_backups.is_backup_in_progress(backups, now)
             || self.observed_backups.is_full_backup_in_progress(
-                series,
-                self.can_take_incremental(series),
+                series_status,
+                self.can_take_incremental(series_status),
                 now,
             );
         let result = match backups.newest() {
             Some(newest_backup) if is_newest_recent => {
-                self.backup_hold.advance(&self.gateway, newest_backup).await
+                self.backup_hold
+                    .advance_to_backup(&self.gateway, newest_backup)
+                    .await
             }
             _ if is_newest_recent || is_in_progress => Ok(()),
             _ => self.backup_hold.release(&self.gateway).await.map(drop),
@@ -278,7 +280,7 @@ impl SchedulerTask {
     async fn release_hold_if_disk_full(&mut self) {
         let rejection_count = self
             .gateway
-            .shared
+            .state
             .disk_full_rejections
             .load(Ordering::Relaxed);
         if self.handled_disk_full_rejections == rejection_count {
@@ -313,7 +315,7 @@ impl ObservedBackups {
             last_started,
             newest_complete,
             last_full_started,
-            full_backup_attempts: 0,
+            full_backup_attempt_count: 0,
             last_failed_number: 0,
             backoff: (Duration::ZERO, now),
         }
@@ -349,10 +351,10 @@ impl ObservedBackups {
     fn observe_full_backups(&mut self, backup_series: &BackupSeries, now: Instant) {
         if self.last_full_started.0 != backup_series.full_backups.last_started_number {
             self.last_full_started = (backup_series.full_backups.last_started_number, now);
-            self.full_backup_attempts += 1;
+            self.full_backup_attempt_count += 1;
         }
         if !backup_series.is_full_in_progress() {
-            self.full_backup_attempts = 0;
+            self.full_backup_attempt_count = 0;
         }
     }
 
@@ -364,15 +366,17 @@ impl ObservedBackups {
     /// Whether some gateway appears to be storing a full backup.
     fn is_full_backup_in_progress(
         &self,
-        series: &SeriesStatus,
+        series_status: &SeriesStatus,
         can_take_incremental: bool,
         now: Instant,
     ) -> bool {
-        let timeout =
-            self.backup_interval + series.full_backup_timeout(can_take_incremental).scaled();
+        let timeout = self.backup_interval
+            + series_status
+                .full_backup_timeout(can_take_incremental)
+                .scaled();
         let is_within_timeout = now - self.last_full_started.1
-            < timeout * self.full_backup_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
-        series.backup_series.is_full_in_progress()
+            < timeout * self.full_backup_attempt_count.clamp(1, TIMEOUT_FACTOR_MAX);
+        series_status.backup_series.is_full_in_progress()
             && self.last_full_started.0 != self.last_failed_number
             && is_within_timeout
     }
@@ -413,17 +417,17 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::api::BackupInfo;
 
-    const INTERVAL: Duration = Duration::from_secs(600);
+    const BACKUP_INTERVAL: Duration = Duration::from_secs(600);
 
-    fn backups_with(last_started: u64, bytes: u64) -> BackupCatalog {
+    fn test_catalog(last_started_number: u64, newest_backup_bytes: u64) -> BackupCatalog {
         let newest_backup = BackupInfo {
             number: 4,
             taken_ms: 1,
-            bytes,
+            bytes: newest_backup_bytes,
             applied_indexes: Vec::new(),
         };
         BackupCatalog {
-            last_started_number: last_started,
+            last_started_number,
             retained: vec![newest_backup],
         }
     }
@@ -433,8 +437,8 @@ mod tests {
         let start_time = Instant::now();
         for (bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
             let (backups, mut observed_backups) = (
-                backups_with(5, bytes),
-                ObservedBackups::new(INTERVAL, start_time),
+                test_catalog(5, bytes),
+                ObservedBackups::new(BACKUP_INTERVAL, start_time),
             );
             observed_backups.observe_backups(&backups, start_time);
             assert!(!observed_backups.is_backup_due(&backups, start_time));
@@ -452,7 +456,7 @@ mod tests {
     #[test]
     fn full_backup_timeout_grows_with_each_attempt() {
         let start_time = Instant::now();
-        let mut observed_backups = ObservedBackups::new(INTERVAL, start_time);
+        let mut observed_backups = ObservedBackups::new(BACKUP_INTERVAL, start_time);
         let mut backup_series = BackupSeries::default();
         for attempt in 1..=3 {
             (
@@ -460,19 +464,19 @@ mod tests {
                 backup_series.full_backups.last_started_number,
             ) = (attempt, attempt);
             observed_backups.observe_full_backups(&backup_series, start_time);
-            let series = SeriesStatus {
+            let series_status = SeriesStatus {
                 backup_series: backup_series.clone(),
                 supports_increments: true,
                 retention: Duration::ZERO,
             };
-            let timeout = INTERVAL * attempt as u32;
+            let timeout = BACKUP_INTERVAL * attempt as u32;
             assert!(observed_backups.is_full_backup_in_progress(
-                &series,
+                &series_status,
                 false,
                 start_time + timeout - Duration::from_secs(1)
             ));
             assert!(!observed_backups.is_full_backup_in_progress(
-                &series,
+                &series_status,
                 false,
                 start_time + timeout
             ));
@@ -482,9 +486,9 @@ mod tests {
     #[test]
     fn own_failed_attempt_is_retried_with_backoff() {
         let mut now = Instant::now();
-        let mut observed_backups = ObservedBackups::new(INTERVAL, now);
+        let mut observed_backups = ObservedBackups::new(BACKUP_INTERVAL, now);
         for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
-            let backups = backups_with(number, 1 << 20);
+            let backups = test_catalog(number, 1 << 20);
             observed_backups.observe_backups(&backups, now);
             assert!(
                 !observed_backups.is_backup_due(&backups, now),
@@ -498,9 +502,9 @@ mod tests {
             now += backoff;
             assert!(observed_backups.is_backup_due(&backups, now));
         }
-        observed_backups.observe_backups(&backups_with(11, 1 << 20), now);
+        observed_backups.observe_backups(&test_catalog(11, 1 << 20), now);
         assert!(
-            !observed_backups.is_backup_due(&backups_with(11, 1 << 20), now),
+            !observed_backups.is_backup_due(&test_catalog(11, 1 << 20), now),
             "another gateway is taking a backup"
         );
     }

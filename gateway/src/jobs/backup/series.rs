@@ -51,7 +51,7 @@ impl SeriesStatus {
     ) -> Result<Self, MetadataError> {
         if gateway.metadata().level() < INCREMENTAL_BACKUPS_LEVEL {
             let backup_series = BackupSeries {
-                backups: gateway.backups().await?,
+                backups: gateway.list_backups().await?,
                 ..BackupSeries::default()
             };
             return Ok(Self {
@@ -117,9 +117,9 @@ impl SeriesStatus {
 
     /// Returns the rate limit of a full backup in bytes per second, which depends on whether
     /// increments continue meanwhile.
-    pub(super) fn full_backup_rate_limit(&self, can_take_increment: bool) -> u64 {
+    pub(super) fn full_backup_rate_limit(&self, can_take_incremental: bool) -> u64 {
         match self.newest_full_backup() {
-            Some(full_backup) if can_take_increment => (full_backup.bytes
+            Some(full_backup) if can_take_incremental => (full_backup.bytes
                 / FULL_BACKUP_TARGET_DURATION.as_secs())
             .max(FULL_BACKUP_RATE_MIN),
             _ => URGENT_FULL_BACKUP_RATE,
@@ -128,7 +128,7 @@ impl SeriesStatus {
 
     /// Returns the time allowed for another gateway's full backup, based on the size of the last
     /// full backup. If the series has none yet, the size of the largest existing backup is used.
-    pub(super) fn full_backup_timeout(&self, can_take_increment: bool) -> Duration {
+    pub(super) fn full_backup_timeout(&self, can_take_incremental: bool) -> Duration {
         let largest_backup_bytes = || {
             self.backup_series
                 .backups
@@ -138,10 +138,10 @@ impl SeriesStatus {
                 .max()
                 .unwrap_or(0)
         };
-        let bytes = self
+        let estimated_bytes = self
             .newest_full_backup()
             .map_or_else(largest_backup_bytes, |full_backup| full_backup.bytes);
-        Duration::from_secs(2 * bytes / self.full_backup_rate_limit(can_take_increment))
+        Duration::from_secs(2 * estimated_bytes / self.full_backup_rate_limit(can_take_incremental))
     }
 }
 
@@ -161,9 +161,9 @@ pub(super) async fn load_lost_disks(gateway: &Gateway) -> Result<Vec<DiskId>, Me
         ));
     };
     let map = gateway.metadata().map();
-    let is_out_of_service = |id: &DiskId| {
-        let node = map.node_of(*id).and_then(|node| map.nodes.get(&node));
-        map.is_lost(*id) || node.is_none_or(|node| node.state == NodeState::Out)
+    let is_out_of_service = |disk_id: &DiskId| {
+        let node = map.node_of(*disk_id).and_then(|node| map.nodes.get(&node));
+        map.is_lost(*disk_id) || node.is_none_or(|node| node.state == NodeState::Out)
     };
     lost_disks.extend(map.disks.keys().copied().filter(is_out_of_service));
     Ok(lost_disks)

@@ -155,20 +155,20 @@ impl DeliveryTask {
 
     async fn poll_outboxes(&mut self) -> Result<(), MetadataError> {
         let metadata = self.gateway.metadata().clone();
-        let page_queries = metadata.index_groups().into_iter().map(async |group| {
-            let page = read_event_page(&metadata, group, "", 0).await?;
-            Ok::<_, MetadataError>((group, page.backlogs))
+        let page_queries = metadata.index_groups().into_iter().map(async |group_id| {
+            let page = read_event_page(&metadata, group_id, "", 0).await?;
+            Ok::<_, MetadataError>((group_id, page.backlogs))
         });
         let (mut pending_backlogs, mut last_error) = (BTreeMap::new(), None);
         for result in join_all(page_queries).await {
             match result {
-                Ok((group, backlogs)) => {
+                Ok((group_id, backlogs)) => {
                     let non_empty_backlogs = backlogs
                         .into_iter()
                         .filter(|(_, backlog)| backlog.pending_count > 0);
                     pending_backlogs.extend(
                         non_empty_backlogs
-                            .map(|(event_target, backlog)| ((group, event_target), backlog)),
+                            .map(|(event_target, backlog)| ((group_id, event_target), backlog)),
                     );
                 }
                 Err(error) => last_error = Some(error),
@@ -233,7 +233,7 @@ impl DeliveryTask {
             self.gateway.lease().id(),
             &backlog_id,
         );
-        let is_target_configured = self.gateway.shared.event_targets.contains(&backlog_id.1);
+        let is_target_configured = self.gateway.state.event_targets.has_target(&backlog_id.1);
         let action = state.next_action(own_rank, is_target_configured, now);
         let is_abandoned = action == BacklogAction::Discard
             && !has_notification_rule_for(&self.gateway, &backlog_id.1);
@@ -249,7 +249,7 @@ impl DeliveryTask {
         self.page_deliveries.spawn(async move {
             let worker = PageWorker {
                 gateway: &gateway,
-                group: backlog_id.0,
+                group_id: backlog_id.0,
                 event_target: &backlog_id.1,
             };
             let outcome = if is_abandoned {
@@ -283,10 +283,10 @@ impl DeliveryTask {
 fn rendezvous_rank(
     live_gateways: &[LeaseId],
     own_lease_id: LeaseId,
-    (group, event_target): &BacklogId,
+    (group_id, event_target): &BacklogId,
 ) -> u32 {
     let rendezvous_hash =
-        |lease: LeaseId| xxh3_64(format!("{} {} {event_target}", lease.0, group.0).as_bytes());
+        |lease: LeaseId| xxh3_64(format!("{} {} {event_target}", lease.0, group_id.0).as_bytes());
     let higher_ranked_gateways = live_gateways.iter().filter(|lease| {
         **lease != own_lease_id && rendezvous_hash(**lease) < rendezvous_hash(own_lease_id)
     });
@@ -299,8 +299,8 @@ fn has_notification_rule_for(gateway: &Gateway, event_target: &str) -> bool {
     let matches_target = |rule: &NotificationRule| {
         parse_event_target_arn(&rule.arn).is_some_and(|(name, _)| name == event_target)
     };
-    let buckets = config.buckets_with_document(DOCUMENT_NAME);
-    let mut bucket_rules = buckets
+    let buckets_with_notifications = config.buckets_with_document(DOCUMENT_NAME);
+    let mut bucket_rules = buckets_with_notifications
         .keys()
         .filter_map(|bucket_id| NotificationRules::from_settings(config.settings.get(bucket_id)?));
     bucket_rules.any(|rules| rules.0.iter().any(matches_target))
@@ -308,7 +308,7 @@ fn has_notification_rule_for(gateway: &Gateway, event_target: &str) -> bool {
 
 async fn read_event_page(
     metadata: &Metadata,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     event_target: &str,
     limit: u32,
 ) -> Result<EventPage, MetadataError> {
@@ -316,7 +316,7 @@ async fn read_event_page(
         notification_target: event_target.to_owned(),
         limit,
     };
-    match metadata.query(group, query).await?.response {
+    match metadata.query(group_id, query).await?.response {
         IndexResponse::Events(page) => Ok(page),
         _ => Err(MetadataError::Rejected(
             "the metadata service returned an unexpected response type for an event query"
@@ -328,7 +328,7 @@ async fn read_event_page(
 /// Delivers or discards one page of a backlog.
 struct PageWorker<'a> {
     gateway: &'a Gateway,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     event_target: &'a str,
 }
 
@@ -351,7 +351,7 @@ impl PageWorker<'_> {
     ) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } = read_event_page(
             self.gateway.metadata(),
-            self.group,
+            self.group_id,
             self.event_target,
             EVENTS_PER_PAGE,
         )
@@ -375,18 +375,18 @@ impl PageWorker<'_> {
         .await;
         let any_accepted = lane_outcomes
             .iter()
-            .any(|lane| !lane.accepted_event_numbers.is_empty());
+            .any(|lane_outcome| !lane_outcome.accepted_event_numbers.is_empty());
         let rejected_event_numbers: Vec<u64> = lane_outcomes
             .iter()
-            .flat_map(|lane| &lane.rejected_event_numbers)
+            .flat_map(|lane_outcome| &lane_outcome.rejected_event_numbers)
             .copied()
             .collect();
         let newly_dropped_numbers =
             rejections.record_attempt(&rejected_event_numbers, any_accepted, Instant::now());
         let mut errors = BTreeMap::new();
-        for lane in lane_outcomes {
-            delivered_out_of_order.extend(lane.accepted_event_numbers);
-            errors.extend(lane.errors);
+        for lane_outcome in lane_outcomes {
+            delivered_out_of_order.extend(lane_outcome.accepted_event_numbers);
+            errors.extend(lane_outcome.errors);
         }
         for event_number in newly_dropped_numbers {
             if let Some(error) = errors.remove(&event_number) {
@@ -400,12 +400,12 @@ impl PageWorker<'_> {
             delivered_out_of_order.insert(event_number);
         }
         let first_failure = errors.into_iter().next();
-        let page_end = events
+        let page_end_number = events
             .last()
             .map_or(backlog.delivered_below, |last_event| last_event.number + 1);
         let delivered_below = first_failure
             .as_ref()
-            .map_or(page_end, |(number, _)| *number);
+            .map_or(page_end_number, |(number, _)| *number);
         let error_message = first_failure
             .as_ref()
             .map(|(_, error)| error.to_string())
@@ -435,12 +435,13 @@ impl PageWorker<'_> {
     /// [`RejectedEvents::is_overdue`]).
     async fn send_lane(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
-            &self.gateway.shared.event_targets,
-            &self.gateway.shared.counters,
+            &self.gateway.state.event_targets,
+            &self.gateway.state.counters,
         );
         let mut outcome = LaneOutcome::default();
         for event in events {
-            let bucket_and_key = format!("{}/{}", event.notification.bucket, event.key.as_str());
+            let bucket_and_key =
+                format!("{}/{}", event.notification.bucket_name, event.key.as_str());
             let message = record::format_message(event, targets.region());
             let Err(error) = targets
                 .send(self.event_target, &bucket_and_key, message)
@@ -467,7 +468,7 @@ impl PageWorker<'_> {
     async fn discard_page(&self, backlog: &EventBacklog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } = read_event_page(
             self.gateway.metadata(),
-            self.group,
+            self.group_id,
             self.event_target,
             EVENTS_PER_PAGE,
         )
@@ -515,10 +516,14 @@ impl PageWorker<'_> {
         };
         let envelope = Envelope {
             id: command_id,
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command,
         };
-        let result = self.gateway.metadata().commit(self.group, envelope).await?;
+        let result = self
+            .gateway
+            .metadata()
+            .commit(self.group_id, envelope)
+            .await?;
         result
             .map(drop)
             .map_err(|rejection| MetadataError::Rejected(rejection.to_string()))
@@ -533,8 +538,8 @@ mod tests {
     fn each_backlog_has_one_primary_gateway() {
         let live_gateways = [3, 9, 12].map(LeaseId);
         let mut primaries = BTreeSet::new();
-        for group in 1..30 {
-            let backlog_id = (MetaGroupId(group), "audit".to_owned());
+        for group_number in 1..30 {
+            let backlog_id = (MetaGroupId(group_number), "audit".to_owned());
             let ranks =
                 live_gateways.map(|lease| rendezvous_rank(&live_gateways, lease, &backlog_id));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
@@ -542,7 +547,7 @@ mod tests {
                 live_gateways
                     .iter()
                     .zip(ranks)
-                    .filter(|(_, own_rank)| *own_rank == 0)
+                    .filter(|(_, rank)| *rank == 0)
                     .map(|(lease, _)| *lease),
             );
         }

@@ -12,25 +12,25 @@ use tenfour_ops::notification;
 pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     let details = &event.notification;
     let event_name = notification::event_name(details.kind).trim_start_matches("s3:");
-    let mut object = Map::new();
-    object.insert("key".into(), encode_key(event.key.as_str()).into());
+    let mut object_json = Map::new();
+    object_json.insert("key".into(), encode_key(event.key.as_str()).into());
     if let Some(etag) = event
         .etag
         .filter(|_| version_exists_after_event(details.kind))
     {
-        object.insert("size".into(), event.size.into());
-        object.insert("eTag".into(), etag.to_string().into());
+        object_json.insert("size".into(), event.size.into());
+        object_json.insert("eTag".into(), etag.to_string().into());
     }
     if !event.version.is_null() {
-        object.insert("versionId".into(), event.version.to_string().into());
+        object_json.insert("versionId".into(), event.version.to_string().into());
     }
-    object.insert("sequencer".into(), format!("{:016X}", event.number).into());
+    object_json.insert("sequencer".into(), format!("{:016X}", event.number).into());
     // The AWS SDKs' event parsers require `sourceIPAddress` to be either an IP address or
     // `s3.amazonaws.com`, which S3 uses for its own actions.
     let source_address = match details.kind {
         EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
-        _ if details.address.is_empty() => "0.0.0.0",
-        _ => details.address.as_str(),
+        _ if details.client_address.is_empty() => "0.0.0.0",
+        _ => details.client_address.as_str(),
     };
     let record = json!({
         "eventVersion": event_version(details.kind),
@@ -45,11 +45,11 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
             "s3SchemaVersion": "1.0",
             "configurationId": details.rule_id,
             "bucket": {
-                "name": details.bucket,
-                "ownerIdentity": { "principalId": details.owner },
-                "arn": format!("arn:aws:s3:::{}", details.bucket),
+                "name": details.bucket_name,
+                "ownerIdentity": { "principalId": details.bucket_owner },
+                "arn": format!("arn:aws:s3:::{}", details.bucket_name),
             },
-            "object": Value::Object(object),
+            "object": Value::Object(object_json),
         },
     });
     json!({ "Records": [record] }).to_string().into()
@@ -98,11 +98,11 @@ mod tests {
         let notification = EventNotification {
             kind,
             user: "AKIA".into(),
-            address: "10.0.0.9".into(),
+            client_address: "10.0.0.9".into(),
             request_id: "00FF".into(),
             timestamp_ms: 1_700_000_000_123,
-            bucket: "photos".into(),
-            owner: "alice".into(),
+            bucket_name: "photos".into(),
+            bucket_owner: "alice".into(),
             rule_id: "all".into(),
             target_name: "audit".into(),
         };

@@ -25,7 +25,7 @@ use tenfour_types::{Attributes, ObjectKey, VersionRef};
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
-    pub(super) rules: Arc<LifecycleConfig>,
+    pub(super) lifecycle_config: Arc<LifecycleConfig>,
 }
 
 impl Authorize for BucketWithRules {
@@ -57,8 +57,8 @@ impl ExpiredItem {
     fn key(&self) -> &str {
         match self {
             Self::Version(
-                ExpiredEntry::Object(entry)
-                | ExpiredEntry::Version(entry)
+                ExpiredEntry::CurrentVersion(entry)
+                | ExpiredEntry::NoncurrentVersion(entry)
                 | ExpiredEntry::LoneDeleteMarker(entry),
             ) => &entry.key,
             Self::Upload(upload) => &upload.key,
@@ -66,10 +66,12 @@ impl ExpiredItem {
     }
 
     /// Returns the counter for this kind of removal.
-    fn counter<'a>(&self, counters: &'a GatewayCounters) -> &'a AtomicU64 {
+    fn removal_counter<'a>(&self, counters: &'a GatewayCounters) -> &'a AtomicU64 {
         match self {
-            Self::Version(ExpiredEntry::Object(_)) => &counters.lifecycle_expired_objects,
-            Self::Version(ExpiredEntry::Version(_)) => &counters.lifecycle_expired_versions,
+            Self::Version(ExpiredEntry::CurrentVersion(_)) => &counters.lifecycle_expired_objects,
+            Self::Version(ExpiredEntry::NoncurrentVersion(_)) => {
+                &counters.lifecycle_expired_versions
+            }
             Self::Version(ExpiredEntry::LoneDeleteMarker(_)) => {
                 &counters.lifecycle_removed_delete_markers
             }
@@ -77,9 +79,9 @@ impl ExpiredItem {
         }
     }
 
-    fn to_command(
+    fn to_removal_command(
         &self,
-        rules: &LifecycleConfig,
+        lifecycle_config: &LifecycleConfig,
         bucket: &AuthorizedBucket,
         key: ObjectKey,
         now_ms: u64,
@@ -92,10 +94,10 @@ impl ExpiredItem {
                     upload: *upload,
                 };
             }
-            Self::Version(ExpiredEntry::Object(entry)) => {
+            Self::Version(ExpiredEntry::CurrentVersion(entry)) => {
                 (entry, true, DeleteConditions::default())
             }
-            Self::Version(ExpiredEntry::Version(entry)) => (
+            Self::Version(ExpiredEntry::NoncurrentVersion(entry)) => (
                 entry,
                 false,
                 DeleteConditions {
@@ -116,11 +118,13 @@ impl ExpiredItem {
         let precondition = if is_unconditional {
             Precondition::None
         } else {
-            Precondition::Version(entry.version)
+            Precondition::Version(entry.command_id)
         };
         // Make the removal conditional on the tags, since the rule may no longer match if the tags
         // change.
-        let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
+        let tags = lifecycle_config
+            .uses_tags()
+            .then(|| entry.attributes.tags.clone());
         // Predict whether this expiry creates a delete marker, because notification rules
         // distinguish the two kinds of expiry. The prediction only selects the rule. The metadata
         // group makes the actual decision, and sets the event's final kind.
@@ -131,7 +135,7 @@ impl ExpiredItem {
             EventKind::Expired
         };
         let notification = bucket.notification_for_change(event_kind, &key, now_ms);
-        let marker_params = NewVersion {
+        let delete_marker_params = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
@@ -146,11 +150,11 @@ impl ExpiredItem {
             key,
             version: (!is_current_version).then_some(VersionRef::Id(entry.attributes.id)),
             conditions: DeleteConditions {
-                object: precondition,
+                precondition,
                 tags,
                 ..conditions
             },
-            marker_params,
+            marker_params: delete_marker_params,
             deleted_ms: now_ms,
             bypass_governance: false,
         }
@@ -170,7 +174,12 @@ impl LifecycleScanner {
             return Ok(false);
         };
         let make_command = |bucket: &AuthorizedBucket, _| {
-            expired_item.to_command(&bucket_with_rules.rules, bucket, key.clone(), now_ms)
+            expired_item.to_removal_command(
+                &bucket_with_rules.lifecycle_config,
+                bucket,
+                key.clone(),
+                now_ms,
+            )
         };
         match self
             .gateway
@@ -181,7 +190,9 @@ impl LifecycleScanner {
                 version_id: None, ..
             }) => Ok(false),
             Ok(_) => {
-                tenfour_ops::counters::increment(expired_item.counter(self.gateway.counters()));
+                tenfour_ops::counters::increment(
+                    expired_item.removal_counter(self.gateway.counters()),
+                );
                 Ok(true)
             }
             // The version or upload was replaced or is locked, or its bucket is being deleted.

@@ -5,7 +5,7 @@
 
 use super::removal::{BucketWithRules, ExpiredItem};
 use super::{LifecycleScanner, ScanError};
-use crate::jobs::assignment::unexpected_response;
+use crate::jobs::assignment::unexpected_response_error;
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -37,7 +37,7 @@ const CHECKPOINTS_PER_DAY: u32 = 20;
 
 pub(super) struct DailyScan<'a> {
     scanner: &'a LifecycleScanner,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     /// Whether the group is assigned to this gateway. False if this gateway took over a stalled
     /// scan.
     is_assigned: bool,
@@ -50,14 +50,14 @@ impl<'a> DailyScan<'a> {
     /// Creates a scan that resumes from `progress`.
     pub(super) fn new(
         scanner: &'a LifecycleScanner,
-        group: MetaGroupId,
+        group_id: MetaGroupId,
         is_assigned: bool,
         cluster_now_ms: u64,
         progress: LifecycleScanProgress,
     ) -> Self {
         Self {
             scanner,
-            group,
+            group_id,
             is_assigned,
             cluster_now_ms,
             progress,
@@ -87,23 +87,26 @@ impl<'a> DailyScan<'a> {
     }
 
     fn move_to_bucket(&mut self, bucket_id: BucketId) {
-        (self.progress.bucket, self.progress.after) = (bucket_id, None);
+        (self.progress.bucket, self.progress.after_key) = (bucket_id, None);
     }
 
     async fn scan_bucket(&mut self, bucket_with_rules: &BucketWithRules) -> Result<(), ScanError> {
         if self.progress.bucket != bucket_with_rules.bucket.id {
             self.move_to_bucket(bucket_with_rules.bucket.id);
         }
-        if self.progress.after.is_none() {
-            for prefix in bucket_with_rules.rules.prefixes(Rule::aborts_uploads) {
+        if self.progress.after_key.is_none() {
+            for prefix in bucket_with_rules
+                .lifecycle_config
+                .scan_prefixes(Rule::aborts_uploads)
+            {
                 self.scan_uploads(bucket_with_rules, &prefix).await?;
             }
         }
         for prefix in bucket_with_rules
-            .rules
-            .prefixes(Rule::expires_objects_or_versions)
+            .lifecycle_config
+            .scan_prefixes(Rule::expires_objects_or_versions)
         {
-            match self.progress.after.as_ref().map(ObjectKey::as_str) {
+            match self.progress.after_key.as_ref().map(ObjectKey::as_str) {
                 Some(resume_key) if resume_key.starts_with(&prefix) => {
                     let list_marker = (resume_key.to_owned(), None);
                     self.scan_versions(bucket_with_rules, &prefix, Some(list_marker))
@@ -133,12 +136,8 @@ impl<'a> DailyScan<'a> {
                 with_tags: true,
             };
             let (response, query_time) = self.timed_query(IndexQuery::Versions(request)).await?;
-            let IndexResponse::Versions(VersionPage {
-                entries,
-                is_truncated,
-            }) = response
-            else {
-                return Err(unexpected_response().into());
+            let IndexResponse::Versions(VersionPage { entries, has_more }) = response else {
+                return Err(unexpected_response_error().into());
             };
             let entries = entries.into_iter().filter_map(|entry| match entry {
                 VersionListEntry::Version(entry) => Some(entry),
@@ -153,27 +152,27 @@ impl<'a> DailyScan<'a> {
                 list_marker = Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
                 expired_versions.extend(expiry_scan.process_entry(
                     entry,
-                    &bucket_with_rules.rules,
+                    &bucket_with_rules.lifecycle_config,
                     (self.cluster_now_ms, self.scanner.day_length),
                 ));
                 row_count += 1;
             }
-            if !is_truncated {
-                expired_versions.push(expiry_scan.finish());
+            if !has_more {
+                expired_versions.push(expiry_scan.finish_key());
             }
-            let removals = expired_versions
+            let expired_items = expired_versions
                 .into_iter()
                 .flatten()
                 .map(ExpiredItem::Version)
                 .collect();
-            self.remove_and_pause(bucket_with_rules, removals, row_count, query_time)
+            self.remove_and_pause(bucket_with_rules, expired_items, row_count, query_time)
                 .await?;
             // Record progress only up to the last key whose versions were all scanned. The page's
             // last key may have more versions on the next page.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
-                self.progress.after = Some(key);
+                self.progress.after_key = Some(key);
             }
-            if !is_truncated || list_marker.is_none() {
+            if !has_more || list_marker.is_none() {
                 return Ok(());
             }
             self.checkpoint_if_due().await?;
@@ -188,17 +187,17 @@ impl<'a> DailyScan<'a> {
         let mut list_marker: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
-            let (bucket_id, prefix) = (bucket_with_rules.bucket.id, prefix.to_owned());
+            let (bucket, prefix) = (bucket_with_rules.bucket.id, prefix.to_owned());
             let (response, query_time) = self
                 .timed_query(IndexQuery::Uploads {
-                    bucket: bucket_id,
+                    bucket,
                     prefix,
                     after: list_marker,
                     limit,
                 })
                 .await?;
             let IndexResponse::Uploads(uploads) = response else {
-                return Err(unexpected_response().into());
+                return Err(unexpected_response_error().into());
             };
             let is_page_full = uploads.len() == LIST_KEYS_MAX;
             list_marker = uploads
@@ -210,19 +209,19 @@ impl<'a> DailyScan<'a> {
                 self.cluster_now_ms,
             );
             let is_expired = |upload: &UploadView| {
-                let expiry = bucket_with_rules.rules.upload_expiry(
+                let expiry = bucket_with_rules.lifecycle_config.upload_expiry(
                     &upload.key,
                     upload.created_ms,
                     day_length,
                 );
                 expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
             };
-            let removals = uploads
+            let expired_items = uploads
                 .into_iter()
                 .filter(is_expired)
                 .map(ExpiredItem::Upload)
                 .collect();
-            self.remove_and_pause(bucket_with_rules, removals, row_count, query_time)
+            self.remove_and_pause(bucket_with_rules, expired_items, row_count, query_time)
                 .await?;
             if !is_page_full {
                 return Ok(());
@@ -238,7 +237,7 @@ impl<'a> DailyScan<'a> {
             .scanner
             .gateway
             .metadata()
-            .query(self.group, query)
+            .query(self.group_id, query)
             .await?;
         Ok((response.response, started_at.elapsed()))
     }
@@ -248,20 +247,20 @@ impl<'a> DailyScan<'a> {
     async fn remove_and_pause(
         &mut self,
         bucket_with_rules: &BucketWithRules,
-        removals: Vec<ExpiredItem>,
+        expired_items: Vec<ExpiredItem>,
         row_count: u64,
         query_time: Duration,
     ) -> Result<(), ScanError> {
         let (started_at, scanner, now_ms) = (Instant::now(), self.scanner, self.cluster_now_ms);
-        let has_removals = !removals.is_empty();
-        let removals_future = futures::stream::iter(removals)
-            .map(|removal| scanner.remove_expired(bucket_with_rules, removal, now_ms))
+        let has_removals = !expired_items.is_empty();
+        let removals_future = futures::stream::iter(expired_items)
+            .map(|expired_item| scanner.remove_expired(bucket_with_rules, expired_item, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
-            .try_fold(0, async |count, was_removed| {
-                Ok(count + u64::from(was_removed))
+            .try_fold(0, async |removed_count, was_removed| {
+                Ok(removed_count + u64::from(was_removed))
             });
         self.progress.removed_count += removals_future.await?;
-        self.progress.rows += row_count;
+        self.progress.scanned_count += row_count;
         scanner
             .gateway
             .counters()
@@ -290,8 +289,14 @@ impl<'a> DailyScan<'a> {
             return Ok(());
         }
         self.save_progress().await?;
-        self.cluster_now_ms = self.scanner.read_cluster_time_ms(self.group).await?;
-        if self.is_assigned && !self.scanner.gateway.is_assigned(self.group).await? {
+        self.cluster_now_ms = self.scanner.read_cluster_time_ms(self.group_id).await?;
+        if self.is_assigned
+            && !self
+                .scanner
+                .gateway
+                .is_group_assigned(self.group_id)
+                .await?
+        {
             Err(ScanError::TakenOver)
         } else {
             Ok(())
@@ -306,14 +311,14 @@ impl<'a> DailyScan<'a> {
         let command = IndexCommand::RecordLifecycleProgress(self.progress.clone());
         let envelope = Envelope {
             id: command_id,
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command,
         };
         let reply = self
             .scanner
             .gateway
             .metadata()
-            .commit(self.group, envelope)
+            .commit(self.group_id, envelope)
             .await?;
         self.last_checkpoint_at = Instant::now();
         reply

@@ -49,14 +49,14 @@ impl Link {
     /// Asks the node which transports it can use to reach clients. Sends the request once per
     /// connection. The cluster's feature level must be at least `DIRECT_READS_LEVEL`.
     pub(crate) fn query_direct_read_support(&self) {
-        if !self.has_queried_direct_reads.swap(true, Ordering::Relaxed) {
-            let make_message = |request_id| ToNode::ClientAccess { request_id };
+        if !self.is_support_query_sent.swap(true, Ordering::Relaxed) {
+            let make_message = |request_id| ToNode::DirectReadSupport { request_id };
             let result = self.send_request(
                 RequestKind::Node,
                 ResponseRecipient::DirectReadSupport,
                 make_message,
             );
-            self.has_queried_direct_reads
+            self.is_support_query_sent
                 .store(result.is_ok(), Ordering::Relaxed);
         }
     }
@@ -75,8 +75,8 @@ impl Link {
         deadline: Instant,
     ) -> Option<Arc<DirectReadSupport>> {
         let mut receiver = self.direct_read_support.subscribe();
-        let support = timeout_at(deadline, receiver.wait_for(Option::is_some)).await;
-        support.ok()?.ok()?.clone()
+        let wait_result = timeout_at(deadline, receiver.wait_for(Option::is_some)).await;
+        wait_result.ok()?.ok()?.clone()
     }
 
     /// Sends a message to which the node responds with `Delivered`, and returns its request id.

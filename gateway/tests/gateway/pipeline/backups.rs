@@ -29,14 +29,14 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
         .await
         .unwrap();
     assert_eq!(
-        cluster.stripes().await.len(),
+        cluster.stripe_rows().await.len(),
         4,
         "the stripe of an object that was overwritten after the backup should be retained"
     );
 
     let backup_scheduler = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
     let started_at = Instant::now();
-    while cluster.stripes().await.len() > 3 {
+    while cluster.stripe_rows().await.len() > 3 {
         assert!(
             started_at.elapsed() < Duration::from_secs(30),
             "the overwritten object's stripe was not freed after the next backup"
@@ -63,7 +63,7 @@ async fn manual_backup_succeeds_without_change_log() {
     assert!(second_backup.number > first_backup.number);
     assert_eq!(
         gateway
-            .backups()
+            .list_backups()
             .await
             .unwrap()
             .newest()

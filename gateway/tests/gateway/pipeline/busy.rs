@@ -109,41 +109,23 @@ async fn serve_mock_connection(
             continue;
         };
         match ToNode::from_bytes(&message).unwrap() {
-            ToNode::Status {
-                request_id: request,
-            } => {
+            ToNode::Status { request_id } => {
                 send_message(
                     &connection,
                     FromNode::Status {
-                        request_id: request,
+                        request_id,
                         disks: Vec::new(),
                     },
                 )
                 .await;
             }
-            ToNode::Fetch {
-                request_id: request,
-                ..
-            }
-            | ToNode::FetchAtEpoch {
-                request_id: request,
-                ..
-            }
-            | ToNode::FetchUnverified {
-                request_id: request,
-                ..
-            } => {
+            ToNode::Fetch { request_id, .. }
+            | ToNode::FetchAtEpoch { request_id, .. }
+            | ToNode::FetchUnverified { request_id, .. } => {
                 fetch_count.fetch_add(1, Ordering::Relaxed);
                 if behaviour == FetchBehaviour::Busy {
                     let result = Err(ShardError::Overloaded);
-                    send_message(
-                        &connection,
-                        FromNode::Fetched {
-                            request_id: request,
-                            result,
-                        },
-                    )
-                    .await;
+                    send_message(&connection, FromNode::Fetched { request_id, result }).await;
                 }
             }
             _ => {}
@@ -193,8 +175,8 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
         "a busy node was retried too often: {max_fetch_count} fetches in {elapsed_backoff_intervals} backoff intervals"
     );
     // Replace the busy mocks with the real nodes. The silent mocks stay, and never respond.
-    for (node_id, node) in (0..).zip(busy_nodes) {
-        node.stop().await;
+    for (node_id, mock_node) in (0..).zip(busy_nodes) {
+        mock_node.stop().await;
         cluster.start_node(node_id).await;
     }
     read_task.await.unwrap();

@@ -93,7 +93,7 @@ async fn cache_hit_works_with_all_nodes_down_and_reports_cache_as_transport() {
         .put(
             &AllowAll,
             object_destination("large"),
-            &mut crate::support::harness::Body::new(large_body.clone()),
+            &mut crate::support::harness::TestBody::new(large_body.clone()),
         )
         .await
         .unwrap();
@@ -205,11 +205,11 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         reader_task.await.unwrap();
     }
     let counters = gateway.counters();
-    let shared_lookups_and_reads = [&counters.coalesced_lookups, &counters.coalesced_reads]
+    let coalesced_counts = [&counters.coalesced_lookups, &counters.coalesced_reads]
         .map(|counter| counter.load(Ordering::Relaxed));
     assert!(
-        shared_lookups_and_reads.iter().all(|count| *count > 0),
-        "expected some coalesced lookups and coalesced reads, but counted {shared_lookups_and_reads:?} in {} GETs",
+        coalesced_counts.iter().all(|count| *count > 0),
+        "expected some coalesced lookups and coalesced reads, but counted {coalesced_counts:?} in {} GETs",
         10 * READER_COUNT
     );
     // Shard fetches that are still outstanding hold gateway buffers until the nodes respond.

@@ -3,7 +3,7 @@
 //!
 //! Data is encrypted in packages, which are separately authenticated units like TLS records.
 
-use crate::support::harness::{AllowAll, Body, Cluster, pseudo_random_bytes, put, round_trip};
+use crate::support::harness::{AllowAll, Cluster, TestBody, pseudo_random_bytes, put, round_trip};
 use futures::future::join_all;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -13,8 +13,8 @@ use tenfour_encryption::{DataKey, PACKAGE_PLAINTEXT_BYTES, stored_bytes};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, PutResult, ReadError,
-    ReadRange, Source, SourceError, WriteDestination, WriteError,
+    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, ObjectSource, PutResult,
+    ReadError, ReadRange, SourceError, WriteDestination, WriteError,
 };
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
@@ -28,10 +28,10 @@ const STRIPE_PLAINTEXT_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKA
 
 /// A request body to encrypt: the plaintext, its data key, and the address range of the gateway's
 /// buffer pool. Nodes can access that pool, so it must never hold plaintext.
-struct BodyToEncrypt(Body, DataKey, Range<usize>);
+struct BodyToEncrypt(TestBody, DataKey, Range<usize>);
 
 #[async_trait::async_trait]
-impl Source for BodyToEncrypt {
+impl ObjectSource for BodyToEncrypt {
     fn size(&self) -> u64 {
         self.0.size()
     }
@@ -71,10 +71,9 @@ impl EncryptedUpload {
         let upload_id = Mutex::new(None);
         let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             *upload_id.lock().unwrap() = Some(UploadId(command_id));
-            let (bucket_id, object_key, headers) =
-                (bucket.id, object_key.clone(), Headers::default());
+            let (bucket, object_key, headers) = (bucket.id, object_key.clone(), Headers::default());
             IndexCommand::CreateUpload {
-                bucket: bucket_id,
+                bucket,
                 key: object_key,
                 headers,
                 checksum: None,
@@ -85,20 +84,20 @@ impl EncryptedUpload {
             .commit(&AllowAll, &object_key, make_create_command)
             .await
             .unwrap();
-        let id = upload_id.lock().unwrap().take().unwrap();
+        let created_upload_id = upload_id.lock().unwrap().take().unwrap();
         Self {
             gateway: gateway.clone(),
             object_key,
-            upload_id: id,
+            upload_id: created_upload_id,
             data_key: data_key.clone(),
         }
     }
 
-    async fn upload_part(&self, part_number: u32, body: Body) -> Result<PutResult, WriteError> {
+    async fn upload_part(&self, part_number: u32, body: TestBody) -> Result<PutResult, WriteError> {
         let destination = WriteDestination::Part {
             key: self.object_key.clone(),
-            upload: self.upload_id,
-            number: part_number,
+            upload_id: self.upload_id,
+            part_number,
         };
         let pool_addresses = self.gateway.pool().address_range();
         self.gateway
@@ -122,7 +121,7 @@ impl EncryptedUpload {
             encryption: Some(Box::new(encryption)),
             ..Attributes::default()
         };
-        let upload_id = self.upload_id;
+        let upload = self.upload_id;
         let make_complete_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             let manifest = Manifest {
                 version: command_id,
@@ -135,19 +134,19 @@ impl EncryptedUpload {
                 checksums: Vec::new(),
                 headers: Headers::default(),
                 body: tenfour_types::Body::Parts {
-                    upload: upload_id,
+                    upload,
                     parts: parts.clone(),
                 },
             };
             let new_version = bucket
                 .new_version_params(&self.object_key, attributes.clone(), 1)
                 .unwrap();
-            let (bucket_id, key, precondition) =
+            let (bucket, key, precondition) =
                 (bucket.id, self.object_key.clone(), Precondition::None);
             IndexCommand::CompleteVersionedUpload {
-                bucket: bucket_id,
+                bucket,
                 key,
-                upload: upload_id,
+                upload,
                 precondition,
                 manifest,
                 new_version,
@@ -171,7 +170,7 @@ async fn store_encrypted(
     let mut parts = Vec::new();
     for (part_number, body) in (1..).zip(part_bodies) {
         let put_result = upload
-            .upload_part(part_number, Body::new(body.clone()))
+            .upload_part(part_number, TestBody::new(body.clone()))
             .await
             .unwrap();
         assert_eq!(
@@ -181,7 +180,7 @@ async fn store_encrypted(
         );
         parts.push(PartRef {
             number: part_number,
-            version: put_result.version,
+            version: put_result.command_id,
             bytes: body.len() as u64,
         });
     }
@@ -210,12 +209,12 @@ async fn read_decrypted(
 
 async fn assert_reads_back(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
     let read_result = read_decrypted(gateway, key, Some(data_key), ReadRange::All).await;
-    let read_result = read_result.unwrap_or_else(|error| panic!("{key}: {error}"));
+    let read_data = read_result.unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(
-        read_result == body,
+        read_data == body,
         "{key}: the data read back differs from the data stored ({} bytes stored, {} bytes read)",
         body.len(),
-        read_result.len()
+        read_data.len()
     );
 }
 
@@ -224,7 +223,8 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway().await;
     let data_key = DataKey::random();
-    let sizes_around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
+    let sizes_around =
+        |boundary_offset: usize| [boundary_offset - 1, boundary_offset, boundary_offset + 1];
     let sizes = [
         [1, 2, 64 << 10],
         sizes_around(PACKAGE_PLAINTEXT_BYTES),
@@ -245,7 +245,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
         )
         .await;
     }
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     let live_bytes: usize = stripe_rows.iter().map(|row| row.live_bytes as usize).sum();
     assert_eq!(
         live_bytes,
@@ -267,7 +267,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
         for size in &sizes {
             let (key, body) = (size.to_string(), pseudo_random_bytes(*size as u64, *size));
             assert_reads_back(&gateway, &key, &data_key, &body).await;
-            let boundaries = [
+            let boundary_offsets = [
                 0,
                 1,
                 PACKAGE_PLAINTEXT_BYTES,
@@ -276,11 +276,14 @@ async fn all_sizes_and_boundary_ranges_read_back() {
                 2 * STRIPE_PLAINTEXT_BYTES,
                 *size,
             ];
-            for boundary in boundaries.into_iter().filter(|boundary| boundary <= size) {
+            for boundary_offset in boundary_offsets
+                .into_iter()
+                .filter(|boundary| boundary <= size)
+            {
                 for (start, end) in [
-                    (boundary.saturating_sub(1), boundary),
-                    (boundary, boundary + 1),
-                    (boundary / 2, boundary + 9),
+                    (boundary_offset.saturating_sub(1), boundary_offset),
+                    (boundary_offset, boundary_offset + 1),
+                    (boundary_offset / 2, boundary_offset + 9),
                 ] {
                     let (start, end) = (
                         start.min(size - 1),
@@ -315,18 +318,18 @@ async fn parts_share_one_data_key_and_can_be_read_and_reuploaded() {
     let upload = EncryptedUpload::create(&gateway, "object", &data_key).await;
     // Part 1 is uploaded again below, with different data that goes into another stripe.
     upload
-        .upload_part(1, Body::new(pseudo_random_bytes(9, 6 * MIB)))
+        .upload_part(1, TestBody::new(pseudo_random_bytes(9, 6 * MIB)))
         .await
         .unwrap();
     let mut parts = Vec::new();
     for (part_number, body) in (1..).zip(&part_bodies) {
         let put_result = upload
-            .upload_part(part_number, Body::new(body.clone()))
+            .upload_part(part_number, TestBody::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
             number: part_number,
-            version: put_result.version,
+            version: put_result.command_id,
             bytes: body.len() as u64,
         });
     }
@@ -344,15 +347,18 @@ async fn parts_share_one_data_key_and_can_be_read_and_reuploaded() {
         .unwrap();
         assert!(part_data == *body, "part {part_number}");
     }
-    for boundary in [
+    for part_boundary_offset in [
         part_bodies[0].len(),
         part_bodies[0].len() + part_bodies[1].len(),
     ] {
-        let range = ReadRange::From(boundary as u64 - 3, Some(boundary as u64 + 3));
+        let range = ReadRange::From(
+            part_boundary_offset as u64 - 3,
+            Some(part_boundary_offset as u64 + 3),
+        );
         let read_data = read_decrypted(&gateway, "object", Some(&data_key), range)
             .await
             .unwrap();
-        assert!(read_data == object_data[boundary - 3..boundary + 3]);
+        assert!(read_data == object_data[part_boundary_offset - 3..part_boundary_offset + 3]);
     }
 }
 
@@ -511,7 +517,7 @@ async fn node_disks_hold_no_plaintext() {
     }
     let incomplete_upload = EncryptedUpload::create(&gateway, "never completed", &data_key).await;
     incomplete_upload
-        .upload_part(1, Body::new(secret_body))
+        .upload_part(1, TestBody::new(secret_body))
         .await
         .unwrap();
     assert!(
@@ -529,35 +535,35 @@ async fn slow_uploads_use_smaller_stripes_and_leave_memory_for_others() {
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.start_gateway_with(config).await;
     let data_key = DataKey::random();
-    let slow_uploads = (0..2).map(|upload_number| {
+    let slow_upload_tasks = (0..2).map(|upload_number| {
         let (gateway, data_key) = (gateway.clone(), data_key.clone());
         tokio::spawn(async move {
             let upload =
                 EncryptedUpload::create(&gateway, &format!("slow-{upload_number}"), &data_key)
                     .await;
-            let mut body = Body::new(pseudo_random_bytes(upload_number, 11 * MIB));
+            let mut body = TestBody::new(pseudo_random_bytes(upload_number, 11 * MIB));
             body.delay_per_read = Some(Duration::from_millis(60));
             let put_result = upload.upload_part(1, body).await.unwrap();
             upload
                 .complete(vec![PartRef {
                     number: 1,
-                    version: put_result.version,
+                    version: put_result.command_id,
                     bytes: 11 * MIB as u64,
                 }])
                 .await;
         })
     });
-    let slow_uploads: Vec<_> = slow_uploads.collect();
+    let slow_upload_tasks: Vec<_> = slow_upload_tasks.collect();
     while gateway.free_bytes() > 8 * MIB
-        && !slow_uploads
+        && !slow_upload_tasks
             .iter()
             .all(tokio::task::JoinHandle::is_finished)
     {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
-    for (upload_number, slow_upload) in (0..).zip(slow_uploads) {
-        slow_upload.await.unwrap();
+    for (upload_number, slow_upload_task) in (0..).zip(slow_upload_tasks) {
+        slow_upload_task.await.unwrap();
         assert_reads_back(
             &gateway,
             &format!("slow-{upload_number}"),
@@ -567,7 +573,7 @@ async fn slow_uploads_use_smaller_stripes_and_leave_memory_for_others() {
         .await;
     }
     assert!(
-        cluster.stripes().await.len() > 5,
+        cluster.stripe_rows().await.len() > 5,
         "under memory pressure, the slow uploads should be split into more, smaller stripes"
     );
 }

@@ -26,7 +26,10 @@ async fn transports_used_by_put_and_get(gateway: &Gateway, key: &str) -> (String
     (put_result.transports.to_string(), read_transports)
 }
 
-async fn start_gateway(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, StartError> {
+async fn start_gateway_with_fabric(
+    cluster: &Cluster,
+    fabric: Fabric,
+) -> Result<Gateway, StartError> {
     let mut config = cluster.gateway_config();
     config.fabric = fabric;
     config.fabric_upgrade_interval = Duration::from_millis(200);
@@ -49,14 +52,16 @@ async fn each_node_uses_best_available_transport() {
         endpoints
     })
     .await;
-    let auto_gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
+    let auto_gateway = start_gateway_with_fabric(&cluster, Fabric::Auto)
+        .await
+        .unwrap();
     assert_eq!(auto_gateway.responsive_node_count(), 14);
     let (write_transports, _) = transports_used_by_put_and_get(&auto_gateway, "auto").await;
     assert_eq!(write_transports, "shm,tcp");
     let counters = auto_gateway.counters();
     let stored_shard_count = |provider| {
         counters
-            .traffic
+            .node_traffic
             .get(provider)
             .stored_shards
             .load(std::sync::atomic::Ordering::Relaxed)
@@ -74,7 +79,7 @@ async fn each_node_uses_best_available_transport() {
         "{counter_values:?}"
     );
 
-    let tcp_gateway = start_gateway(&cluster, Fabric::Only(Provider::Tcp))
+    let tcp_gateway = start_gateway_with_fabric(&cluster, Fabric::Only(Provider::Tcp))
         .await
         .unwrap();
     assert_eq!(
@@ -83,7 +88,7 @@ async fn each_node_uses_best_available_transport() {
     );
     // Nodes 0 and 1 are unreachable over shared memory. A gateway configured for that transport
     // treats them as down instead of falling back to TCP.
-    let shm_gateway = start_gateway(&cluster, Fabric::Only(Provider::Shm))
+    let shm_gateway = start_gateway_with_fabric(&cluster, Fabric::Only(Provider::Shm))
         .await
         .unwrap();
     assert_eq!(shm_gateway.responsive_node_count(), 12);
@@ -97,7 +102,9 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
     let cluster = Cluster::start_with_shm_and_tcp(14, |_, endpoints| endpoints).await;
     let hidden_socket_path = cluster.socket_path(5).with_extension("hidden");
     std::fs::rename(cluster.socket_path(5), &hidden_socket_path).unwrap();
-    let gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
+    let gateway = start_gateway_with_fabric(&cluster, Fabric::Auto)
+        .await
+        .unwrap();
     assert_eq!(gateway.responsive_node_count(), 14);
     assert_eq!(
         transports_used_by_put_and_get(&gateway, "fallen-back")
@@ -108,16 +115,16 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
 
     std::fs::rename(&hidden_socket_path, cluster.socket_path(5)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
-    let mut attempt = 0;
+    let mut attempt_count = 0;
     // Keep sending requests: none may fail while the gateway replaces the connection.
-    while transports_used_by_put_and_get(&gateway, &format!("meanwhile-{attempt}")).await
+    while transports_used_by_put_and_get(&gateway, &format!("meanwhile-{attempt_count}")).await
         != ("shm".to_owned(), "shm".to_owned())
     {
         assert!(
             Instant::now() < deadline,
             "the gateway still uses TCP for node 5, 20 s after its shm socket was restored"
         );
-        attempt += 1;
+        attempt_count += 1;
     }
     assert_eq!(gateway.responsive_node_count(), 14);
     gateway.shutdown().await;
@@ -126,7 +133,7 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_configured_transport_is_an_error() {
     let cluster = Cluster::start(1, 1).await;
-    let error = start_gateway(&cluster, Fabric::Only(Provider::Tcp))
+    let error = start_gateway_with_fabric(&cluster, Fabric::Only(Provider::Tcp))
         .await
         .err()
         .unwrap();
@@ -145,7 +152,7 @@ async fn unavailable_configured_transport_is_an_error() {
         "{error}"
     );
     if Provider::Verbs.check_available().is_err() {
-        let error = start_gateway(&cluster, Fabric::Only(Provider::Verbs))
+        let error = start_gateway_with_fabric(&cluster, Fabric::Only(Provider::Verbs))
             .await
             .err()
             .unwrap();

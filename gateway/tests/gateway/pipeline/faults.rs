@@ -6,8 +6,8 @@
 //! The stripe's metadata row records each such shard in `overrides`.
 
 use crate::support::harness::{
-    AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
-    round_trip,
+    AllowAll, Cluster, TestBody, assert_reads_back, object_destination, pseudo_random_bytes, put,
+    read, round_trip,
 };
 use futures::FutureExt as _;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     for (key, body) in &keys_and_bodies {
         put(&gateway, key, body.clone()).await.unwrap();
     }
-    let old_stripe_rows = cluster.stripes().await;
+    let old_stripe_rows = cluster.stripe_rows().await;
     for node_id in [0, 3, 7, 13] {
         cluster.stop_node(node_id).await;
     }
@@ -79,8 +79,14 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
         "reads and writes with four dead nodes took too long: {:?}",
         started_at.elapsed()
     );
-    assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
-    let stripe_rows = cluster.stripes().await;
+    assert!(
+        gateway
+            .counters()
+            .reconstructing_reads
+            .load(Ordering::Relaxed)
+            > 0
+    );
+    let stripe_rows = cluster.stripe_rows().await;
     let intact_shard_counts = gateway.count_intact_shards(&stripe_rows).await;
     let new_stripe_rows: Vec<_> = stripe_rows
         .iter()
@@ -96,7 +102,7 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     cluster.stop_node(5).await;
     let result = read(&gateway, "object-1048576", ReadRange::All).await;
     assert!(
-        matches!(result, Err(ReadError::Unavailable(_))),
+        matches!(result, Err(ReadError::ShardsUnavailable(_))),
         "{:?}",
         result.map(|bytes| bytes.len())
     );
@@ -119,10 +125,16 @@ async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    let reconstructions_before = gateway.counters().reconstructions.load(Ordering::Relaxed);
+    let reconstructions_before = gateway
+        .counters()
+        .reconstructing_reads
+        .load(Ordering::Relaxed);
     assert_reads_back(&gateway, &keys_and_bodies[3].0, &keys_and_bodies[3].1).await;
     assert_eq!(
-        gateway.counters().reconstructions.load(Ordering::Relaxed),
+        gateway
+            .counters()
+            .reconstructing_reads
+            .load(Ordering::Relaxed),
         reconstructions_before
     );
 }
@@ -144,7 +156,7 @@ async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     }
     for disk_id in 0..5 {
         cluster
-            .run_command(ClusterCommand::PoisonDisk {
+            .run_cluster_command(ClusterCommand::PoisonDisk {
                 disk: DiskId(disk_id),
             })
             .await;
@@ -166,7 +178,7 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
     let gateway = cluster.start_gateway_without_hedging().await;
     for state in [NodeState::Out, NodeState::Up] {
         cluster
-            .run_command(ClusterCommand::SetNodeState {
+            .run_cluster_command(ClusterCommand::SetNodeState {
                 node: NodeId(14),
                 state,
             })
@@ -185,7 +197,7 @@ async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
             }
         }
     }
-    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
+    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripe_rows().await);
     let has_shard_to_move = |row: &StripeRow| {
         let mut data_shards = ShardIndex::all().take(10);
         data_shards
@@ -225,7 +237,7 @@ async fn shard_goes_to_substitute_disk_when_node_dies_during_write() {
     cluster.stop_node(4).await;
     put_task.await.unwrap().unwrap();
     assert_reads_back(&gateway, "object", &pseudo_random_bytes(1, 31 * MIB)).await;
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     let uses_dead_node_as_substitute = stripe_rows.iter().any(|row| {
         row.overrides
             .iter()
@@ -250,10 +262,13 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
         .await
         .unwrap();
     let elapsed = started_at.elapsed();
-    assert!(elapsed < Duration::from_secs(5), "the PUT waited for the slow disk: it took {elapsed:?}");
+    assert!(
+        elapsed < Duration::from_secs(5),
+        "the PUT waited for the slow disk: it took {elapsed:?}"
+    );
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
     assert_reads_back(&gateway, "object", &pseudo_random_bytes(2, 25 * MIB)).await;
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     let mut large_rows = stripe_rows
         .iter()
         .filter(|row| row.data_bytes as usize > MIB);
@@ -285,7 +300,7 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     .unwrap();
     assert!(
         cluster
-            .stripes()
+            .stripe_rows()
             .await
             .iter()
             .any(|row| row.data_bytes as usize == FULL_WIDTH_OBJECT_BYTES
@@ -314,7 +329,7 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
         .await
         .unwrap();
     }
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     assert!(
         !stripe_rows.is_empty() && stripe_rows.iter().all(|row| row.overrides.is_empty()),
         "{stripe_rows:?}"
@@ -365,7 +380,7 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     };
     let mut seed = 2;
     while !cluster
-        .stripes()
+        .stripe_rows()
         .await
         .iter()
         .any(|row| is_on_home_disk(row, 4) == Some(false))
@@ -387,7 +402,7 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
         .await
         .unwrap();
     }
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     let mut later_rows = stripe_rows.iter().filter(|row| row.data_bytes == 100_001);
     assert!(
         later_rows.any(|row| is_on_home_disk(row, 104) == Some(true)),
@@ -440,7 +455,7 @@ async fn four_hung_nodes_do_not_block_requests() {
         started_at.elapsed(),
         gateway.counters()
     );
-    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
+    let (cluster_map, stripe_rows) = (gateway.metadata().map(), cluster.stripe_rows().await);
     for row in stripe_rows.iter().filter(|row| row.data_bytes == 5000) {
         for shard_index in row.shards() {
             let is_home_disk_hung =
@@ -467,7 +482,7 @@ async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
     let mut seed = 10;
     // The disk rejects writes only once its preallocated space is used up.
     while cluster
-        .stripes()
+        .stripe_rows()
         .await
         .iter()
         .all(|row| row.overrides.is_empty())
@@ -476,7 +491,7 @@ async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
         seed += 1;
         assert!(seed < 60, "the disk never filled up");
     }
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     assert_eq!(
         gateway.count_intact_shards(&stripe_rows).await,
         stripe_rows
@@ -518,7 +533,7 @@ async fn failed_flush_does_not_count_as_durable() {
         )
         .await;
     }
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     let rows_with_substitute_disks: Vec<_> = stripe_rows
         .iter()
         .filter(|row| {
@@ -570,7 +585,7 @@ async fn read_reconstructs_and_counts_damaged_shards() {
     damage_four_disks(&cluster);
     assert_reads_back(&gateway, "object", &body).await;
     assert!(gateway.counters().bad_shards.load(Ordering::Relaxed) > 0);
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     assert!(
         gateway
             .count_intact_shards(&stripe_rows)
@@ -590,30 +605,30 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     let body = pseudo_random_bytes(1, 21 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    let damaged_count = || -> usize {
+    let damaged_shard_count = || -> usize {
         let disks = cluster
             .nodes
             .iter()
             .filter_map(|(node_id, node)| node.disk(DiskId(*node_id)));
         disks.map(|disk| disk.damaged_keys().len()).sum()
     };
-    let eventually = async |description: &str, condition: &dyn Fn() -> bool| {
+    let wait_until = async |description: &str, condition: &dyn Fn() -> bool| {
         let started_at = Instant::now();
         while !condition() {
             assert!(
                 started_at.elapsed() < Duration::from_secs(30),
                 "timed out waiting until {description}; {} shards are known to be damaged",
-                damaged_count()
+                damaged_shard_count()
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    assert_eq!(damaged_count(), 0);
+    assert_eq!(damaged_shard_count(), 0);
     assert_reads_back(&gateway, "object", &body).await;
     let bad_shard_count = gateway.counters().bad_shards.load(Ordering::Relaxed);
     assert!(bad_shard_count > 0);
-    eventually("all damaged shards are reported", &|| {
-        damaged_count() as u64 == bad_shard_count
+    wait_until("all damaged shards are reported", &|| {
+        damaged_shard_count() as u64 == bad_shard_count
     })
     .await;
     cluster.push_latest_map_to_nodes().await;
@@ -622,22 +637,31 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
         .values()
         .map(|node| node.start_repair(gateway.metadata().clone()))
         .collect();
-    eventually("all damaged shards are rebuilt", &|| damaged_count() == 0).await;
-    // A node counts a rebuilt shard only after storing it, so the repair counters may lag briefly.
-    let rebuilt_count = || -> u64 {
-        repair_tasks
-            .iter()
-            .map(|repair| repair.progress().shards_rebuilt)
-            .sum()
-    };
-    eventually("all rebuilt shards are counted", &|| {
-        rebuilt_count() >= bad_shard_count
+    wait_until("all damaged shards are rebuilt", &|| {
+        damaged_shard_count() == 0
     })
     .await;
-    let reconstructions_before = gateway.counters().reconstructions.load(Ordering::Relaxed);
+    // A node counts a rebuilt shard only after storing it, so the repair counters may lag briefly.
+    let rebuilt_shard_count = || -> u64 {
+        repair_tasks
+            .iter()
+            .map(|repair_task| repair_task.progress().shards_rebuilt)
+            .sum()
+    };
+    wait_until("all rebuilt shards are counted", &|| {
+        rebuilt_shard_count() >= bad_shard_count
+    })
+    .await;
+    let reconstructions_before = gateway
+        .counters()
+        .reconstructing_reads
+        .load(Ordering::Relaxed);
     assert_reads_back(&gateway, "object", &body).await;
     assert_eq!(
-        gateway.counters().reconstructions.load(Ordering::Relaxed),
+        gateway
+            .counters()
+            .reconstructing_reads
+            .load(Ordering::Relaxed),
         reconstructions_before
     );
 }
@@ -721,7 +745,7 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     put(&gateway, "object", body.clone()).await.unwrap();
     // Rewrite the manifest so that it has more extents than one metadata lookup can return. The GET
     // then needs a second lookup.
-    let stripe_row = cluster.stripes().await.remove(0);
+    let stripe_row = cluster.stripe_rows().await.remove(0);
     let make_extent = |extent_index| Extent {
         stripe: stripe_row.id,
         offset: (extent_index * EXTENT_BYTES) as u32,
@@ -742,9 +766,9 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
             headers: Headers::default(),
             body: tenfour_types::Body::Extents(extents.clone()),
         };
-        let (bucket_id, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+        let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
         IndexCommand::PutObject {
-            bucket: bucket_id,
+            bucket,
             key,
             precondition,
             manifest,
@@ -764,7 +788,10 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(read_error, ReadError::Metadata(_)), "{read_error}");
+    assert!(
+        matches!(read_error, ReadError::MetadataUnavailable(_)),
+        "{read_error}"
+    );
     assert_eq!(read_data.len(), SEGMENTS_MAX * EXTENT_BYTES);
     assert!(body.starts_with(&read_data));
 }
@@ -775,7 +802,7 @@ async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
     let gateway = cluster.start_gateway().await;
     let body = pseudo_random_bytes(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let placement_group_id = cluster.stripes().await[0].group;
+    let placement_group_id = cluster.stripe_rows().await[0].group;
     let second_shard_disk_id = gateway
         .metadata()
         .map()
@@ -791,7 +818,10 @@ async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
     let boundary_range = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
     assert!(read(&gateway, "object", boundary_range).await.unwrap() == body[MIB - 10..MIB + 10]);
     assert_eq!(
-        gateway.counters().reconstructions.load(Ordering::Relaxed),
+        gateway
+            .counters()
+            .reconstructing_reads
+            .load(Ordering::Relaxed),
         1,
         "the read should reconstruct the slow shard instead of waiting for it"
     );
@@ -822,10 +852,10 @@ async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
     put(&gateway, "object", pseudo_random_bytes(1, 100_000))
         .await
         .unwrap();
-    let first_stripe_id = cluster.stripes().await[0].id;
+    let first_stripe_id = cluster.stripe_rows().await[0].id;
     let commit_count = || gateway.counters().commit.count.load(Ordering::Relaxed);
     let commits_before = commit_count();
-    let mut body = Body::new(pseudo_random_bytes(2, 100_000));
+    let mut body = TestBody::new(pseudo_random_bytes(2, 100_000));
     body.delay_per_read = Some(Duration::from_millis(1));
     let mut put_future = Box::pin(gateway.put(&AllowAll, object_destination("object"), &mut body));
     assert!((&mut put_future).now_or_never().is_none());
@@ -833,7 +863,7 @@ async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
     // its commit as stale.
     let bucket_name = BucketName::new("another").unwrap();
     cluster
-        .run_command(ClusterCommand::CreateBucket {
+        .run_cluster_command(ClusterCommand::CreateBucket {
             name: bucket_name,
             owner: "root".to_owned(),
             created_ms: 1,
@@ -886,16 +916,16 @@ impl Codec for FaultyCodec {
 
     fn encode(
         &self,
-        data: &[&[u8]; 10],
-        parity: &mut [&mut [u8]; 4],
+        data_shards: &[&[u8]; 10],
+        parity_shards: &mut [&mut [u8]; 4],
         sums: Option<&mut [BlockSums; 14]>,
     ) -> Result<(), CodecError> {
-        best_codec().encode(data, parity, None)?;
-        parity[self.bad_parity_index][7] ^= 1;
-        let shards = data
+        best_codec().encode(data_shards, parity_shards, None)?;
+        parity_shards[self.bad_parity_index][7] ^= 1;
+        let shards = data_shards
             .iter()
             .copied()
-            .chain(parity.iter().map(|shard| &**shard));
+            .chain(parity_shards.iter().map(|shard| &**shard));
         sums.into_iter()
             .flatten()
             .zip(shards)
@@ -918,9 +948,9 @@ impl Codec for FaultyCodec {
         shard_index: usize,
         old_shard: &[u8],
         new_shard: &[u8],
-        parity: &mut [&mut [u8]; 4],
+        parity_shards: &mut [&mut [u8]; 4],
     ) -> Result<(), CodecError> {
-        best_codec().update(shard_index, old_shard, new_shard, parity)
+        best_codec().update(shard_index, old_shard, new_shard, parity_shards)
     }
 }
 
@@ -940,7 +970,7 @@ async fn store_with_faulty_codec(
     let gateway = cluster.start_gateway_with(config).await;
     let body = pseudo_random_bytes(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let placement_group_id = cluster.stripes().await[0].group;
+    let placement_group_id = cluster.stripe_rows().await[0].group;
     let cluster_map = gateway.metadata().map();
     for shard_index in ShardIndex::all().take(lost_shard_count) {
         cluster
@@ -965,7 +995,7 @@ async fn wrongly_reconstructed_data_is_never_returned() {
     codec.corrupts_reconstruction.store(true, Ordering::Relaxed);
     let result = read(&gateway, "object", ReadRange::All).await;
     assert!(
-        matches!(result, Err(ReadError::Unavailable(_))),
+        matches!(result, Err(ReadError::ShardsUnavailable(_))),
         "{:?}",
         result.map(|bytes| bytes.len())
     );

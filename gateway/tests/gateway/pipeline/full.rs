@@ -40,7 +40,7 @@ async fn store_until_substitutes_used(
             Err(error) => return Some(error),
         }
         if cluster
-            .stripes()
+            .stripe_rows()
             .await
             .iter()
             .any(|row| row.overrides.len() >= min_substituted_shards)
@@ -55,7 +55,7 @@ async fn store_until_substitutes_used(
 async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
     let cluster_map = cluster.push_latest_map_to_nodes().await;
     cluster
-        .stripes()
+        .stripe_rows()
         .await
         .iter()
         .map(|row| cluster_map.redundancy(row).node_tolerance)

@@ -22,7 +22,7 @@ async fn fill_disk_and_store_objects(
 ) -> Option<WriteError> {
     let count_stripes_with_substitutes = async || {
         cluster
-            .stripes()
+            .stripe_rows()
             .await
             .iter()
             .filter(|row| !row.overrides.is_empty())
@@ -63,15 +63,15 @@ async fn assert_tolerance_kept_or_put_rejected(
 ) {
     let gateway = cluster.start_gateway_without_hedging().await;
     let mut stored_object_count = 0;
-    let first_error = fill_disk_and_store_objects(
+    let one_full_disk_error = fill_disk_and_store_objects(
         &cluster,
         &gateway,
         full_disk_ids[0],
         &mut stored_object_count,
     )
     .await;
-    assert!(first_error.is_none(), "{first_error:?}");
-    let second_error = fill_disk_and_store_objects(
+    assert!(one_full_disk_error.is_none(), "{one_full_disk_error:?}");
+    let two_full_disks_error = fill_disk_and_store_objects(
         &cluster,
         &gateway,
         full_disk_ids[1],
@@ -79,11 +79,11 @@ async fn assert_tolerance_kept_or_put_rejected(
     )
     .await;
     assert!(
-        matches!(second_error, Some(WriteError::DisksFull(_))),
-        "{second_error:?}"
+        matches!(two_full_disks_error, Some(WriteError::DisksFull(_))),
+        "{two_full_disks_error:?}"
     );
     let cluster_map = cluster.push_latest_map_to_nodes().await;
-    for row in cluster.stripes().await {
+    for row in cluster.stripe_rows().await {
         assert_eq!(
             cluster_map.stripe_tolerance(&row),
             Some(expected_tolerance),
@@ -103,12 +103,27 @@ async fn assert_tolerance_kept_or_put_rejected(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stripes_on_one_host_survive_one_disk_loss_despite_full_disks() {
     let cluster = Cluster::start_with_disks_each(1, 5).await;
-    assert_tolerance_kept_or_put_rejected(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 })
-        .await;
+    assert_tolerance_kept_or_put_rejected(
+        cluster,
+        [0, 100],
+        Tolerance {
+            node_losses: 0,
+            disk_losses: 1,
+        },
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stripes_on_four_hosts_survive_two_disk_losses_despite_full_disks() {
     let cluster = Cluster::start_with_disks_each(4, 2).await;
-    assert_tolerance_kept_or_put_rejected(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
+    assert_tolerance_kept_or_put_rejected(
+        cluster,
+        [0, 1],
+        Tolerance {
+            node_losses: 1,
+            disk_losses: 2,
+        },
+    )
+    .await;
 }

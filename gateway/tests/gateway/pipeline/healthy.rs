@@ -2,8 +2,8 @@
 //! rejected requests.
 
 use crate::support::harness::{
-    AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
-    round_trip,
+    AllowAll, Cluster, TestBody, assert_reads_back, object_destination, pseudo_random_bytes, put,
+    read, round_trip,
 };
 use md5::{Digest as _, Md5};
 use std::sync::atomic::Ordering;
@@ -40,7 +40,7 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     for (seed, size) in object_sizes.into_iter().enumerate() {
         round_trip(&gateway, &format!("object-{size}"), seed as u64, size).await;
     }
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     assert_eq!(stripe_rows.len(), 12);
     assert!(stripe_rows.iter().all(|row| row.overrides.is_empty()));
     assert_eq!(
@@ -63,7 +63,7 @@ async fn shards_on_dormant_nodes_are_verified() {
     let writing_gateway = cluster.start_gateway_without_hedging().await;
     round_trip(&writing_gateway, "object", 1, MIB).await;
     let verifying_gateway = cluster.start_gateway().await;
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     assert_eq!(
         verifying_gateway.count_intact_shards(&stripe_rows).await,
         [14]
@@ -117,7 +117,7 @@ async fn etag_is_md5_under_concurrency() {
     let hashed_bytes = gateway.counters().hash_bytes.load(Ordering::Relaxed);
     let total_large_object_bytes = object_sizes
         .iter()
-        .filter(|bytes| **bytes > 256 << 10)
+        .filter(|object_size| **object_size > 256 << 10)
         .sum::<usize>();
     assert_eq!(hashed_bytes, 2 * total_large_object_bytes as u64);
     gateway.shutdown().await;
@@ -167,9 +167,9 @@ async fn fast_etag_depends_on_content_and_client_md5_is_still_verified() {
                 "changing the last of {size} bytes should change the ETag"
             );
         }
-        let body_with_md5 = |md5| {
-            let mut request_body = Body::new(body.clone());
-            request_body.md5 = Some(md5);
+        let body_with_md5 = |declared_md5| {
+            let mut request_body = TestBody::new(body.clone());
+            request_body.declared_md5 = Some(declared_md5);
             request_body
         };
         gateway
@@ -202,7 +202,7 @@ async fn ranges_return_the_right_bytes() {
     let body = pseudo_random_bytes(1, 21 * MIB + 12_345);
     let size = body.len() as u64;
     put(&gateway, "object", body.clone()).await.unwrap();
-    let offsets = [
+    let boundary_offsets = [
         0,
         1,
         MIB as u64,
@@ -212,8 +212,8 @@ async fn ranges_return_the_right_bytes() {
         size - 1,
         size,
     ];
-    for (start_index, start) in offsets.iter().enumerate() {
-        for end in offsets.iter().skip(start_index + 1) {
+    for (start_index, start) in boundary_offsets.iter().enumerate() {
+        for end in boundary_offsets.iter().skip(start_index + 1) {
             let read_data = read(&gateway, "object", ReadRange::From(*start, Some(*end)))
                 .await
                 .unwrap();
@@ -302,8 +302,8 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let key = ObjectKey::new("read").unwrap();
     let mut object_reader = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
     let mut read_data = object_reader.body.next().await.unwrap().unwrap().to_vec();
-    let wait_for_stripe_count_at_most = async |max_stripes: usize| {
-        while cluster.stripes().await.len() > max_stripes {
+    let wait_for_stripe_count_at_most = async |max_stripe_count: usize| {
+        while cluster.stripe_rows().await.len() > max_stripe_count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -363,7 +363,7 @@ async fn failed_uploads_are_not_visible() {
         .put(
             &AllowAll,
             object_destination("cut"),
-            &mut Body::new(pseudo_random_bytes(1, 11 * MIB)).truncated(1),
+            &mut TestBody::new(pseudo_random_bytes(1, 11 * MIB)).truncated(1),
         )
         .await;
     assert!(
@@ -373,7 +373,7 @@ async fn failed_uploads_are_not_visible() {
         ),
         "{truncated_result:?}"
     );
-    let mut corrupt_body = Body::new(pseudo_random_bytes(1, 5000));
+    let mut corrupt_body = TestBody::new(pseudo_random_bytes(1, 5000));
     corrupt_body.finish_result = Err(SourceError::Md5Mismatch);
     let mismatch_result = gateway
         .put(&AllowAll, object_destination("wrong"), &mut corrupt_body)
@@ -389,7 +389,7 @@ async fn failed_uploads_are_not_visible() {
         .put(
             &AllowAll,
             object_destination("large"),
-            &mut Body::new(Vec::new()).truncated(6 << 30),
+            &mut TestBody::new(Vec::new()).truncated(6 << 30),
         )
         .await;
     assert!(
@@ -406,7 +406,7 @@ async fn failed_uploads_are_not_visible() {
             .put(
                 &AllowAll,
                 if_absent_destination.clone(),
-                &mut Body::new(pseudo_random_bytes(3, 10))
+                &mut TestBody::new(pseudo_random_bytes(3, 10))
             )
             .await
             .is_ok()
@@ -415,7 +415,7 @@ async fn failed_uploads_are_not_visible() {
         .put(
             &AllowAll,
             if_absent_destination,
-            &mut Body::new(pseudo_random_bytes(4, 10)),
+            &mut TestBody::new(pseudo_random_bytes(4, 10)),
         )
         .await;
     assert!(
@@ -433,7 +433,7 @@ async fn failed_uploads_are_not_visible() {
         );
     }
     assert_eq!(
-        cluster.stripes().await.len(),
+        cluster.stripe_rows().await.len(),
         1,
         "only the committed object should have a stripe row"
     );
@@ -447,9 +447,9 @@ async fn parts_become_one_object_and_can_be_read_individually() {
     let captured_upload_id = std::sync::Mutex::new(None);
     let make_create_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
         *captured_upload_id.lock().unwrap() = Some(UploadId(command_id));
-        let (bucket_id, key, headers) = (bucket.id, key.clone(), Headers::default());
+        let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
         IndexCommand::CreateUpload {
-            bucket: bucket_id,
+            bucket,
             key,
             headers,
             checksum: None,
@@ -470,29 +470,29 @@ async fn parts_become_one_object_and_can_be_read_individually() {
     for (part_number, body) in (1..).zip(&part_bodies) {
         let destination = WriteDestination::Part {
             key: key.clone(),
-            upload,
-            number: part_number,
+            upload_id: upload,
+            part_number,
         };
         let put_output = gateway
-            .put(&AllowAll, destination, &mut Body::new(body.clone()))
+            .put(&AllowAll, destination, &mut TestBody::new(body.clone()))
             .await
             .unwrap();
         parts.push(PartRef {
             number: part_number,
-            version: put_output.version,
+            version: put_output.command_id,
             bytes: body.len() as u64,
         });
     }
     let unknown_upload_destination = WriteDestination::Part {
         key: key.clone(),
-        upload: UploadId(parts[0].version),
-        number: 1,
+        upload_id: UploadId(parts[0].version),
+        part_number: 1,
     };
     let result = gateway
         .put(
             &AllowAll,
             unknown_upload_destination,
-            &mut Body::new(pseudo_random_bytes(1, 10)),
+            &mut TestBody::new(pseudo_random_bytes(1, 10)),
         )
         .await;
     assert!(
@@ -583,10 +583,10 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.start_gateway_with(config).await;
-    let slow_puts = (0..2).map(|upload_number| {
+    let slow_put_tasks = (0..2).map(|upload_number| {
         let gateway = gateway.clone();
         tokio::spawn(async move {
-            let mut body = Body::new(pseudo_random_bytes(upload_number, 11 * MIB));
+            let mut body = TestBody::new(pseudo_random_bytes(upload_number, 11 * MIB));
             body.delay_per_read = Some(Duration::from_millis(100));
             gateway
                 .put(
@@ -597,13 +597,13 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
                 .await
         })
     });
-    let slow_puts: Vec<_> = slow_puts.collect();
-    while gateway.free_bytes() > 8 * MIB && !slow_puts.iter().all(JoinHandle::is_finished) {
+    let slow_put_tasks: Vec<_> = slow_put_tasks.collect();
+    while gateway.free_bytes() > 8 * MIB && !slow_put_tasks.iter().all(JoinHandle::is_finished) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
-    for (upload_number, slow_put) in (0..).zip(slow_puts) {
-        slow_put.await.unwrap().unwrap();
+    for (upload_number, slow_put_task) in (0..).zip(slow_put_tasks) {
+        slow_put_task.await.unwrap().unwrap();
         assert_reads_back(
             &gateway,
             &format!("slow-{upload_number}"),
@@ -612,7 +612,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
         .await;
     }
     assert!(
-        cluster.stripes().await.len() > 5,
+        cluster.stripe_rows().await.len() > 5,
         "under memory pressure, the slow uploads should be split into more, smaller stripes"
     );
 }
@@ -639,7 +639,7 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let fetched_bytes = || {
         gateway
             .counters()
-            .traffic
+            .node_traffic
             .get(Provider::Shm)
             .fetched_bytes
             .load(Ordering::Relaxed)
@@ -769,14 +769,14 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
             started_at.elapsed() < Duration::from_secs(60),
             "the flushes did not run in parallel: the fastest fan-out took {min_fanout_time:?}"
         );
-        let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
+        let fanout_nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
         // This object is too large to be packed into a shared stripe, so it gets its own stripe
         // with all 14 shards.
         put(&gateway, "object", pseudo_random_bytes(2, 300_000))
             .await
             .unwrap();
         let fanout_time = Duration::from_nanos(
-            gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - nanos_before,
+            gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - fanout_nanos_before,
         );
         assert!(
             fanout_time >= Duration::from_millis(50),

@@ -28,7 +28,7 @@ enum LinkState {
 /// A network link from the gateway to all nodes, simulated by one proxy per node.
 struct NetworkLink {
     ip_address: &'static str,
-    state: watch::Sender<LinkState>,
+    state_tx: watch::Sender<LinkState>,
     connection_count: Arc<AtomicUsize>,
 }
 
@@ -36,7 +36,7 @@ impl NetworkLink {
     fn new(ip_address: &'static str) -> Self {
         Self {
             ip_address,
-            state: watch::Sender::new(LinkState::Up),
+            state_tx: watch::Sender::new(LinkState::Up),
             connection_count: Arc::default(),
         }
     }
@@ -47,14 +47,15 @@ impl NetworkLink {
         listener.set_nonblocking(true).unwrap();
         let endpoint = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
-        let (state, connection_count) = (self.state.subscribe(), self.connection_count.clone());
+        let (state_rx, connection_count) =
+            (self.state_tx.subscribe(), self.connection_count.clone());
         tokio::spawn(async move {
             while let Ok((gateway_stream, _)) = listener.accept().await {
-                if *state.borrow() != LinkState::Cut {
+                if *state_rx.borrow() != LinkState::Cut {
                     tokio::spawn(relay_connection(
                         gateway_stream,
                         node_address,
-                        state.clone(),
+                        state_rx.clone(),
                         connection_count.clone(),
                     ));
                 }
@@ -71,7 +72,7 @@ impl NetworkLink {
 async fn relay_connection(
     mut gateway_stream: TcpStream,
     node_address: SocketAddr,
-    mut state: watch::Receiver<LinkState>,
+    mut state_rx: watch::Receiver<LinkState>,
     connection_count: Arc<AtomicUsize>,
 ) {
     let Ok(mut node_stream) = TcpStream::connect(node_address).await else {
@@ -80,11 +81,11 @@ async fn relay_connection(
     connection_count.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
-        _ = state.wait_for(|state| *state != LinkState::Up) => {}
+        _ = state_rx.wait_for(|state_rx| *state_rx != LinkState::Up) => {}
         _ = copy_bidirectional(&mut gateway_stream, &mut node_stream) => {}
     }
     // Keep both ends open for as long as the link is silent.
-    let _ = state.wait_for(|state| *state != LinkState::Silent).await;
+    let _ = state_rx.wait_for(|state| *state != LinkState::Silent).await;
     connection_count.fetch_sub(1, Ordering::Relaxed);
 }
 
@@ -142,21 +143,21 @@ async fn assert_failover(failed_link_state: LinkState) {
 
     let completed_round_trips = AtomicUsize::new(0);
     let fail_and_restore_link = async {
-        let wait_for_more_round_trips = async |count: usize| {
+        let wait_for_more_round_trips = async |additional_count: usize| {
             let completed_before = completed_round_trips.load(Ordering::Relaxed);
             eventually("requests are served", || {
-                completed_round_trips.load(Ordering::Relaxed) >= completed_before + count
+                completed_round_trips.load(Ordering::Relaxed) >= completed_before + additional_count
             })
             .await;
         };
         wait_for_more_round_trips(2).await;
-        links[0].state.send_replace(failed_link_state);
+        links[0].state_tx.send_replace(failed_link_state);
         eventually("the other link carries all connections", || {
             connection_counts()[1] >= 14
         })
         .await;
         wait_for_more_round_trips(4).await;
-        links[0].state.send_replace(LinkState::Up);
+        links[0].state_tx.send_replace(LinkState::Up);
         eventually("both links are used again", || {
             connection_counts() == [7, 7]
         })

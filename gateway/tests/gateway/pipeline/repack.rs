@@ -3,7 +3,7 @@
 //! objects images.
 
 use crate::support::harness::{
-    AllowAll, Body, Cluster, assert_reads_back, pseudo_random_bytes, put,
+    AllowAll, Cluster, TestBody, assert_reads_back, pseudo_random_bytes, put,
 };
 use futures::future::join_all;
 use std::sync::atomic::Ordering;
@@ -26,14 +26,14 @@ const SMALL_OBJECT_BYTES: usize = 100 << 10;
 async fn repack_all_groups(gateway: &Gateway) -> usize {
     let mut moved_count = 0;
     for group_id in gateway.metadata().index_groups() {
-        moved_count += gateway.repack(group_id).await.unwrap();
+        moved_count += gateway.repack_group(group_id).await.unwrap();
     }
     moved_count
 }
 
 async fn wait_for_stripe_count(cluster: &Cluster, expected_count: usize) {
     let poll_loop = async {
-        while cluster.stripes().await.len() != expected_count {
+        while cluster.stripe_rows().await.len() != expected_count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -44,19 +44,19 @@ async fn wait_for_stripe_count(cluster: &Cluster, expected_count: usize) {
 
 /// Reads back all `images`, given as (key, data), and returns the number of shards fetched.
 async fn read_and_count_fetched_shards(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
-    let fetched_shards = || {
+    let fetched_shard_count = || {
         gateway
             .counters()
-            .traffic
+            .node_traffic
             .get(Provider::Shm)
-            .fetched_shards
+            .fetched_shard_count
             .load(Ordering::Relaxed)
     };
-    let fetched_shards_before = fetched_shards();
+    let fetched_count_before = fetched_shard_count();
     for (key, image) in images {
         assert_reads_back(gateway, key, image).await;
     }
-    fetched_shards() - fetched_shards_before
+    fetched_shard_count() - fetched_count_before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,7 +146,7 @@ async fn put_with_optional_encryption(
             gateway,
             &AllowAll,
             destination,
-            &mut Body::new(object_data.to_vec()),
+            &mut TestBody::new(object_data.to_vec()),
         )
         .await
         .unwrap();
@@ -201,16 +201,16 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
     for (_, (key, _)) in deleted_objects {
         delete_object(&gateway, key).await;
     }
-    let live_bytes = async || -> usize {
+    let total_live_bytes = async || -> usize {
         cluster
-            .stripes()
+            .stripe_rows()
             .await
             .iter()
             .map(|row| row.live_bytes as usize)
             .sum()
     };
     let wait_for_release = async {
-        while live_bytes().await != kept_objects.len() * SMALL_OBJECT_BYTES {
+        while total_live_bytes().await != kept_objects.len() * SMALL_OBJECT_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -231,7 +231,7 @@ async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
             &root_access_request(),
             &mut object,
             None,
-            ReadScope::Bytes,
+            ReadScope::Data,
         )
         .await
         .unwrap();
@@ -283,7 +283,7 @@ async fn unreadable_object_does_not_block_repacking() {
             &root_access_request(),
             &mut object,
             None,
-            ReadScope::Bytes,
+            ReadScope::Data,
         )
         .await
         .unwrap();

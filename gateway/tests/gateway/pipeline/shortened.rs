@@ -26,7 +26,7 @@ const MIB: usize = 1 << 20;
 /// complete without copying any data.
 async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
     cluster
-        .run_command(ClusterCommand::SetToleratedNodeLosses { node_losses })
+        .run_cluster_command(ClusterCommand::SetToleratedNodeLosses { node_losses })
         .await;
     let finish_slot_moves = async {
         loop {
@@ -37,12 +37,12 @@ async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
             for &disk in cluster_map.disks.keys() {
                 let placement_group_ids =
                     (0..cluster_map.groups.len() as u32).map(PlacementGroupId);
-                let slots = placement_group_ids.flat_map(|group_id| {
-                    ShardIndex::all().map(move |shard_index| (group_id, shard_index))
+                let all_slots = placement_group_ids.flat_map(|placement_group_id| {
+                    ShardIndex::all().map(move |shard_index| (placement_group_id, shard_index))
                 });
-                let (epoch, slots) = (cluster_map.epoch, slots.collect());
+                let (epoch, slots) = (cluster_map.epoch, all_slots.collect());
                 cluster
-                    .run_command(ClusterCommand::SlotsRepaired { disk, epoch, slots })
+                    .run_cluster_command(ClusterCommand::SlotsRepaired { disk, epoch, slots })
                     .await;
             }
             sleep(Duration::from_millis(100)).await;
@@ -64,7 +64,10 @@ async fn small_object_alone_in_its_stripe_has_five_shards_and_survives_losing_fo
         .map(|disk_status| disk_status.used_bytes)
         .sum();
     assert_eq!((cluster.shard_count(), used_bytes), (5, 20 << 10));
-    let (stripe_row, cluster_map) = (cluster.stripes().await.remove(0), gateway.metadata().map());
+    let (stripe_row, cluster_map) = (
+        cluster.stripe_rows().await.remove(0),
+        gateway.metadata().map(),
+    );
     for shard_index in stripe_row.shards().take(4) {
         cluster
             .stop_node(
@@ -94,7 +97,7 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
             .iter()
             .map(|(key, body)| put(&gateway, key, body.clone()));
         assert!(join_all(puts).await.iter().all(Result::is_ok));
-        let stripe_rows = cluster.stripes().await;
+        let stripe_rows = cluster.stripe_rows().await;
         assert_eq!(
             stripe_rows.iter().map(StripeRow::shape).max(),
             Shape::new(data_shard_count)
@@ -150,7 +153,7 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     for expected_restriped_count in [1, 0] {
         let mut restriped_count = 0;
         for group_id in gateway.metadata().index_groups() {
-            let restripe_progress = gateway.restripe(group_id).await.unwrap();
+            let restripe_progress = gateway.restripe_group(group_id).await.unwrap();
             assert!(
                 restripe_progress.is_complete && restripe_progress.failed_versions == 0,
                 "{restripe_progress:?}"
@@ -163,7 +166,7 @@ async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     // the read can finish only by using the new stripes.
     let wait_for_release = async {
         while cluster
-            .stripes()
+            .stripe_rows()
             .await
             .iter()
             .any(|row| row.shape() == Shape::FULL)

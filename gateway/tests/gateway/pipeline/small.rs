@@ -1,7 +1,8 @@
 //! Tests small objects, which the gateway packs into shared stripes.
 
 use crate::support::harness::{
-    AllowAll, Body, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
+    AllowAll, Cluster, TestBody, assert_reads_back, object_destination, pseudo_random_bytes, put,
+    read,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -17,7 +18,7 @@ use tenfour_rdma::Provider;
 use tenfour_types::ObjectKey;
 use tokio::time::timeout;
 
-const SIZES: [usize; 10] = [
+const OBJECT_SIZES: [usize; 10] = [
     1, 100, 3904, 4096, 4096, 5000, 20_000, 65_536, 65_537, 262_144,
 ];
 const IMAGE_BYTES: usize = 100 << 10;
@@ -27,7 +28,11 @@ async fn put_all_concurrently(gateway: &Gateway, objects: &[(String, Vec<u8>)]) 
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
         tokio::spawn(async move {
             gateway
-                .put(&AllowAll, object_destination(&key), &mut Body::new(body))
+                .put(
+                    &AllowAll,
+                    object_destination(&key),
+                    &mut TestBody::new(body),
+                )
                 .await
                 .unwrap()
         })
@@ -39,7 +44,7 @@ async fn put_all_concurrently(gateway: &Gateway, objects: &[(String, Vec<u8>)]) 
 
 async fn total_live_bytes(cluster: &Cluster) -> usize {
     cluster
-        .stripes()
+        .stripe_rows()
         .await
         .iter()
         .map(|row| row.live_bytes as usize)
@@ -57,9 +62,9 @@ fn total_used_disk_bytes(cluster: &Cluster) -> usize {
 
 /// Returns the number of shards and the number of bytes that were fetched from nodes.
 fn fetched_shards_and_bytes(gateway: &Gateway) -> (u64, u64) {
-    let traffic = gateway.counters().traffic.get(Provider::Shm);
+    let traffic = gateway.counters().node_traffic.get(Provider::Shm);
     (
-        traffic.fetched_shards.load(Ordering::Relaxed),
+        traffic.fetched_shard_count.load(Ordering::Relaxed),
         traffic.fetched_bytes.load(Ordering::Relaxed),
     )
 }
@@ -85,13 +90,13 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         .map(|number| {
             (
                 format!("object-{number}"),
-                pseudo_random_bytes(number, SIZES[number as usize % SIZES.len()]),
+                pseudo_random_bytes(number, OBJECT_SIZES[number as usize % OBJECT_SIZES.len()]),
             )
         })
         .collect();
     put_all_concurrently(&gateway, &objects).await;
     let (stripe_counter, shared_stripe_counter) = (
-        &gateway.counters().stripes,
+        &gateway.counters().durable_stripes,
         &gateway.counters().shared_stripes,
     );
     assert!(shared_stripe_counter.load(Ordering::Relaxed) > 0);
@@ -100,7 +105,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         "96 small objects should share stripes, but they use {stripe_counter:?} stripes"
     );
     assert_eq!(
-        cluster.stripes().await.len() as u64,
+        cluster.stripe_rows().await.len() as u64,
         stripe_counter.load(Ordering::Relaxed)
     );
     assert_eq!(
@@ -129,10 +134,10 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
 async fn failing_or_slow_clients_do_not_block_others() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.start_gateway().await;
-    let slow_put = tokio::spawn({
+    let slow_put_task = tokio::spawn({
         let gateway = gateway.clone();
         async move {
-            let mut body = Body::new(pseudo_random_bytes(1, 4096));
+            let mut body = TestBody::new(pseudo_random_bytes(1, 4096));
             body.delay_per_read = Some(Duration::from_secs(20));
             gateway
                 .put(&AllowAll, object_destination("slow"), &mut body)
@@ -154,12 +159,12 @@ async fn failing_or_slow_clients_do_not_block_others() {
         precondition: Precondition::Present,
     };
     let (mut rejected_body, mut truncated_body) = (
-        Body::new(pseudo_random_bytes(2, 4096)),
-        Body::new(pseudo_random_bytes(3, 4096)).truncated(1),
+        TestBody::new(pseudo_random_bytes(2, 4096)),
+        TestBody::new(pseudo_random_bytes(3, 4096)).truncated(1),
     );
-    let mut bad_md5_body = Body::new(pseudo_random_bytes(4, 4096));
-    bad_md5_body.md5 = Some([0; 16]);
-    let mut cancelled_body = Body::new(pseudo_random_bytes(5, 4096));
+    let mut bad_md5_body = TestBody::new(pseudo_random_bytes(4, 4096));
+    bad_md5_body.declared_md5 = Some([0; 16]);
+    let mut cancelled_body = TestBody::new(pseudo_random_bytes(5, 4096));
     let ((), rejected_result, truncated_result, bad_md5_result, _) = tokio::join!(
         put_all_concurrently(&gateway, &objects),
         gateway.put(&AllowAll, if_exists_destination, &mut rejected_body),
@@ -193,8 +198,8 @@ async fn failing_or_slow_clients_do_not_block_others() {
         "the slow upload delayed the other PUTs: they took {:?}",
         started_at.elapsed()
     );
-    assert!(!slow_put.is_finished());
-    slow_put.abort();
+    assert!(!slow_put_task.is_finished());
+    slow_put_task.abort();
     for (key, body) in &objects {
         assert_reads_back(&gateway, key, body).await;
     }
@@ -208,12 +213,12 @@ async fn failing_or_slow_clients_do_not_block_others() {
         );
     }
     // The cancelled PUT may already have been committed.
-    let cancelled_bytes = read(&gateway, "gone", ReadRange::All)
+    let cancelled_object_bytes = read(&gateway, "gone", ReadRange::All)
         .await
         .map_or(0, |bytes| bytes.len());
     assert_eq!(
         total_live_bytes(&cluster).await,
-        40 * 4096 + cancelled_bytes
+        40 * 4096 + cancelled_object_bytes
     );
 }
 
@@ -238,24 +243,25 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         gateway.counters()
     );
 
-    let totals_before = fetched_shards_and_bytes(&gateway);
+    let fetch_totals_before = fetched_shards_and_bytes(&gateway);
     for (key, image) in &images {
         assert_reads_back(&gateway, key, image).await;
     }
-    let fetch_count = fetched_shards_and_bytes(&gateway).0 - totals_before.0;
+    let fetch_count = fetched_shards_and_bytes(&gateway).0 - fetch_totals_before.0;
     assert!(
         fetch_count < 4 * images.len() as u64,
         "too many shards were fetched: {fetch_count} for {} images",
         images.len()
     );
 
-    let (totals_before, (key, image)) = (fetched_shards_and_bytes(&gateway), &images[40]);
+    let (fetch_totals_before, (key, image)) = (fetched_shards_and_bytes(&gateway), &images[40]);
     let one_byte_range = ReadRange::From(50_000, Some(50_001));
     assert!(read(&gateway, key, one_byte_range).await.unwrap() == image[50_000..50_001]);
-    let totals_after = fetched_shards_and_bytes(&gateway);
+    let fetch_totals_after = fetched_shards_and_bytes(&gateway);
     assert!(
-        totals_after.0 - totals_before.0 == 1 && totals_after.1 - totals_before.1 <= 16 << 10,
-        "a one-byte read should fetch one block; (shards, bytes) went from {totals_before:?} to {totals_after:?}"
+        fetch_totals_after.0 - fetch_totals_before.0 == 1
+            && fetch_totals_after.1 - fetch_totals_before.1 <= 16 << 10,
+        "a one-byte read should fetch one block; (shards, bytes) went from {fetch_totals_before:?} to {fetch_totals_after:?}"
     );
 
     // A stripe's space is freed when its last object is deleted.
@@ -264,7 +270,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         delete_object(&gateway, key).await;
     }
     let wait_for_stripe_count = async |expected_count: usize| {
-        while cluster.stripes().await.len() != expected_count {
+        while cluster.stripe_rows().await.len() != expected_count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -300,7 +306,7 @@ async fn object_alone_in_its_stripe_uses_less_than_twice_its_size_on_disk() {
         );
         assert!(
             cluster
-                .stripes()
+                .stripe_rows()
                 .await
                 .iter()
                 .any(|row| row.data_bytes as usize == size)
@@ -321,9 +327,9 @@ async fn stalled_small_object_uploads_do_not_block_other_puts() {
     let gateway = cluster.start_gateway().await;
     let body = Bytes::from(pseudo_random_bytes(1, 262_144));
     // Together, these uploads exceed the memory budget for small objects.
-    let slow_puts: Vec<_> = (0..300)
+    let slow_put_tasks: Vec<_> = (0..300)
         .map(|number| {
-            let (gateway, mut body) = (gateway.clone(), Body::new(body.clone()));
+            let (gateway, mut body) = (gateway.clone(), TestBody::new(body.clone()));
             body.delay_per_read = Some(Duration::from_secs(600));
             tokio::spawn(async move {
                 gateway
@@ -347,6 +353,12 @@ async fn stalled_small_object_uploads_do_not_block_other_puts() {
             .unwrap_or_else(|_| panic!("a PUT of {size} bytes was blocked"))
             .unwrap();
     }
-    assert!(slow_puts.iter().all(|slow_put| !slow_put.is_finished()));
-    slow_puts.iter().for_each(tokio::task::JoinHandle::abort);
+    assert!(
+        slow_put_tasks
+            .iter()
+            .all(|slow_put| !slow_put.is_finished())
+    );
+    slow_put_tasks
+        .iter()
+        .for_each(tokio::task::JoinHandle::abort);
 }

@@ -16,7 +16,7 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
     for _ in 0..20 {
         for state in [NodeState::Out, NodeState::Up] {
             cluster
-                .run_command(ClusterCommand::SetNodeState {
+                .run_cluster_command(ClusterCommand::SetNodeState {
                     node: NodeId(14),
                     state,
                 })
@@ -55,11 +55,17 @@ async fn stale_map_is_refreshed_transparently() {
     };
 
     let mut latencies_after_rejection = Vec::new();
-    for attempt in 0..20 {
+    for attempt_index in 0..20 {
         make_map_stale(&cluster, &stale_gateway).await;
         let rejections_before = stale_map_rejection_count();
         let started_at = std::time::Instant::now();
-        round_trip(&stale_gateway, &format!("put-{attempt}"), attempt, 3 << 20).await;
+        round_trip(
+            &stale_gateway,
+            &format!("put-{attempt_index}"),
+            attempt_index,
+            3 << 20,
+        )
+        .await;
         if stale_map_rejection_count() > rejections_before {
             latencies_after_rejection.push(started_at.elapsed());
         }
@@ -75,7 +81,7 @@ async fn stale_map_is_refreshed_transparently() {
         "no write was rejected for a stale map"
     );
     fresh_gateway.metadata().refresh_map().await.unwrap();
-    let stripe_rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripe_rows().await;
     assert_eq!(
         fresh_gateway.count_intact_shards(&stripe_rows).await,
         vec![14; stripe_rows.len()]

@@ -46,11 +46,11 @@ impl TestResponse {
 
     /// Returns the `<Code>` of an error response, or an empty string.
     pub fn code(&self) -> String {
-        let text = self.text();
-        let code_and_rest = text
+        let body_text = self.text();
+        let code_and_rest = body_text
             .split_once("<Code>")
             .and_then(|(_, rest)| rest.split_once("</Code>"));
-        code_and_rest.map_or_else(String::new, |(code_and_rest, _)| code_and_rest.to_owned())
+        code_and_rest.map_or_else(String::new, |(code, _)| code.to_owned())
     }
 }
 
@@ -122,8 +122,9 @@ impl TestRequest {
         headers.push((self.date_header.into(), timestamp.clone()));
         headers.push(("x-amz-content-sha256".into(), self.payload_hash.clone()));
         headers.sort();
-        let signed_headers: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
-        let signed_headers = signed_headers.join(";");
+        let signed_header_names: Vec<&str> =
+            headers.iter().map(|(name, _)| name.as_str()).collect();
+        let signed_header_list = signed_header_names.join(";");
         let (path, query) = self.path.split_once('?').unwrap_or((&self.path, ""));
         let mut canonical_query_pairs: Vec<String> = query
             .split('&')
@@ -142,7 +143,7 @@ impl TestRequest {
             .map(|(name, value)| format!("{name}:{value}\n"))
             .collect();
         let canonical_request = format!(
-            "{}\n{path}\n{}\n{canonical_headers}\n{signed_headers}\n{}",
+            "{}\n{path}\n{}\n{canonical_headers}\n{signed_header_list}\n{}",
             self.method,
             canonical_query_pairs.join("&"),
             self.payload_hash
@@ -151,9 +152,9 @@ impl TestRequest {
             "AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}",
             hex::encode(digest(&SHA256, canonical_request.as_bytes()))
         );
-        let signature = sign(&self.credentials.1, &scope, &string_to_sign);
+        let signature = sigv4_signature(&self.credentials.1, &scope, &string_to_sign);
         let authorization_header = format!(
-            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={signed_headers}, Signature={signature}",
+            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={signed_header_list}, Signature={signature}",
             self.credentials.0
         );
         let mut request = Request::builder()
@@ -177,7 +178,7 @@ impl TestRequest {
     }
 
     pub async fn send(&self, address: SocketAddr) -> TestResponse {
-        send(address, self.build(address)).await
+        send_on_new_connection(address, self.build(address)).await
     }
 }
 
@@ -200,11 +201,11 @@ pub fn post_form_request(
     let policy_conditions = form_fields
         .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
         .join(",");
-    let expires_at = expires_at.format(&Rfc3339).unwrap();
+    let expiration_text = expires_at.format(&Rfc3339).unwrap();
     let policy = STANDARD.encode(format!(
-        "{{\"expiration\":\"{expires_at}\",\"conditions\":[{policy_conditions}]}}"
+        "{{\"expiration\":\"{expiration_text}\",\"conditions\":[{policy_conditions}]}}"
     ));
-    let signature = sign(credentials.1, &scope, &policy);
+    let signature = sigv4_signature(credentials.1, &scope, &policy);
     let signature_fields = [("policy", policy.as_str()), ("x-amz-signature", &signature)];
     let mut body = String::new();
     for (name, value) in form_fields.into_iter().chain(signature_fields) {
@@ -234,7 +235,7 @@ fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
     (timestamp, format!("{date}/us-east-1/s3/aws4_request"))
 }
 
-fn sign(secret_key: &str, credential_scope: &str, string_to_sign: &str) -> String {
+fn sigv4_signature(secret_key: &str, credential_scope: &str, string_to_sign: &str) -> String {
     let secret = format!("AWS4{secret_key}").into_bytes();
     let signing_key = credential_scope
         .split('/')
@@ -250,7 +251,10 @@ fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
         .to_vec()
 }
 
-pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
+pub async fn send_on_new_connection(
+    address: SocketAddr,
+    request: Request<Full<Bytes>>,
+) -> TestResponse {
     let stream = TcpStream::connect(address).await.unwrap();
     let mut connection_builder = hyper::client::conn::http1::Builder::new();
     let (mut sender, connection) = connection_builder

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tenfour_admin::AdminConfig;
 use tenfour_gateway::Gateway;
-use tenfour_s3::{HttpConfig, ServeError, Server};
+use tenfour_s3::{HttpConfig, Server, ServerStartError};
 use tokio::task::JoinHandle;
 
 /// Binds an HTTP server for a gateway's S3 API and admin routes.
-pub async fn bind_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServeError> {
+pub async fn bind_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServerStartError> {
     let config = config.with_counters(gateway.counters());
     Server::bind(Arc::new(gateway), config, &AdminConfig::default()).await
 }

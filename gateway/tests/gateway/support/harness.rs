@@ -14,12 +14,12 @@ use tenfour_metadata_client::api::cluster::Heartbeat;
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Config, IndexQuery, IndexResponse, Precondition, User,
 };
-use tenfour_metadata_client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::{Metadata, MetadataClientOptions};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{DiskConfig, Node, NodeConfig};
 use tenfour_ops::transfer::{
-    AccessError, Authorize, BodyStream, BodySummary, ComputedDigests, PutResult, ReadError,
-    ReadRange, Source, SourceError, WriteDestination, WriteError,
+    AccessError, Authorize, BodyStream, BodySummary, ComputedDigests, ObjectSource, PutResult,
+    ReadError, ReadRange, SourceError, WriteDestination, WriteError,
 };
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
@@ -157,7 +157,7 @@ impl Cluster {
         .await;
         let metadata_addresses: Vec<SocketAddr> = metadata_addresses.into_values().collect();
         let metadata_client = loop {
-            match Metadata::connect(MetadataConfig::new(
+            match Metadata::connect(MetadataClientOptions::new(
                 CLUSTER_ID,
                 cluster_key(),
                 metadata_addresses.clone(),
@@ -196,14 +196,14 @@ impl Cluster {
                     .map(|disk_id| (disk_id, 1))
                     .collect(),
             };
-            cluster.run_command(command).await;
+            cluster.run_cluster_command(command).await;
         }
         cluster
-            .run_command(ClusterCommand::BuildPlacementGroups { count: Some(32) })
+            .run_cluster_command(ClusterCommand::BuildPlacementGroups { count: Some(32) })
             .await;
         let bucket_name = BucketName::new("bucket").unwrap();
         cluster
-            .run_command(ClusterCommand::CreateBucket {
+            .run_cluster_command(ClusterCommand::CreateBucket {
                 name: bucket_name,
                 owner: "root".to_owned(),
                 created_ms: 1,
@@ -218,7 +218,7 @@ impl Cluster {
         }
     }
 
-    pub async fn run_command(&self, command: ClusterCommand) {
+    pub async fn run_cluster_command(&self, command: ClusterCommand) {
         self.metadata_client
             .cluster_command(command)
             .await
@@ -251,8 +251,8 @@ impl Cluster {
     pub async fn start_node(&mut self, node_id: u32) {
         let mut config = NodeConfig::new(CLUSTER_ID, cluster_key(), NodeId(node_id));
         config.fabric = vec![Endpoint::Shm(self.socket_path(node_id)).into()];
-        let disk_config = |id| DiskConfig {
-            id,
+        let disk_config = |disk_id| DiskConfig {
+            id: disk_id,
             dir: self.dir.path().to_owned(),
             capacity_bytes: 256 << 20,
             may_create: true,
@@ -326,7 +326,7 @@ impl Cluster {
     }
 
     /// Returns the metadata rows of all stripes, from every metadata group.
-    pub async fn stripes(&self) -> Vec<StripeRow> {
+    pub async fn stripe_rows(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group_id in self.metadata_client.index_groups() {
             let query = IndexQuery::Stripes {
@@ -382,16 +382,16 @@ pub fn pseudo_random_bytes(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// A request body that arrives in chunks.
-pub struct Body {
+pub struct TestBody {
     unread_data: Bytes,
     size: u64,
     chunk_size: usize,
     pub delay_per_read: Option<Duration>,
     pub finish_result: Result<(), SourceError>,
-    pub md5: Option<[u8; 16]>,
+    pub declared_md5: Option<[u8; 16]>,
 }
 
-impl Body {
+impl TestBody {
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         let unread_data = bytes.into();
         Self {
@@ -400,7 +400,7 @@ impl Body {
             chunk_size: 100_000,
             delay_per_read: None,
             finish_result: Ok(()),
-            md5: None,
+            declared_md5: None,
         }
     }
 
@@ -413,7 +413,7 @@ impl Body {
 }
 
 #[async_trait::async_trait]
-impl Source for Body {
+impl ObjectSource for TestBody {
     fn size(&self) -> u64 {
         self.size
     }
@@ -433,12 +433,12 @@ impl Source for Body {
     }
 
     fn wants_md5(&self) -> bool {
-        self.md5.is_some()
+        self.declared_md5.is_some()
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
         self.finish_result.clone()?;
-        if self.md5.is_some() && self.md5 != digests.md5 {
+        if self.declared_md5.is_some() && self.declared_md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
         Ok(BodySummary {
@@ -458,7 +458,11 @@ pub fn object_destination(key: &str) -> WriteDestination {
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<PutResult, WriteError> {
     gateway
-        .put(&AllowAll, object_destination(key), &mut Body::new(bytes))
+        .put(
+            &AllowAll,
+            object_destination(key),
+            &mut TestBody::new(bytes),
+        )
         .await
 }
 

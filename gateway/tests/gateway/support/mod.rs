@@ -37,14 +37,14 @@ impl ModelServer {
         let model = Model::default();
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
-        Self::with_model(model, HttpConfig::default()).await
+        Self::start_with_model(model, HttpConfig::default()).await
     }
 
-    pub async fn with_model(model: Model, config: HttpConfig) -> Self {
-        Self::with_admin_config(model, config, &AdminConfig::default()).await
+    pub async fn start_with_model(model: Model, config: HttpConfig) -> Self {
+        Self::start_with_admin_config(model, config, &AdminConfig::default()).await
     }
 
-    pub async fn with_admin_config(
+    pub async fn start_with_admin_config(
         model: Model,
         config: HttpConfig,
         admin_config: &AdminConfig,
@@ -58,7 +58,7 @@ impl ModelServer {
             .unwrap();
         let (address, token_service, connection_shortage) = (
             server.local_addr(),
-            server.token_service(),
+            server.rdma_token_service(),
             server.connection_shortage(),
         );
         let (stop_tx, stop_rx) = oneshot::channel::<()>();

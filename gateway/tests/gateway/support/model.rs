@@ -22,8 +22,8 @@ use tenfour_metadata_client::api::{
 use tenfour_ops::attributes::split_attributes;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::transfer::{
-    Authorize, AuthorizedBucket, BodyStream, ComputedDigests, OpenObject, PutResult, ReadError,
-    ReadRange, Source, SourceError, WriteDestination, WriteError,
+    Authorize, AuthorizedBucket, BodyStream, ComputedDigests, ObjectSource, OpenObject, PutResult,
+    ReadError, ReadRange, SourceError, WriteDestination, WriteError,
 };
 use tenfour_ops::transport::TransportSet;
 use tenfour_ops::{Backend, CommandBuilder, GroupSelector, OpError, QueryBuilder};
@@ -93,10 +93,10 @@ impl ModelState {
         }
     }
 
-    fn update_config(&mut self, change: impl FnOnce(&mut Config)) {
+    fn update_config(&mut self, apply_change: impl FnOnce(&mut Config)) {
         let mut config = (*self.config).clone();
         config.version = ConfigVersion(config.version.0 + 1);
-        change(&mut config);
+        apply_change(&mut config);
         self.config = Arc::new(config);
     }
 
@@ -136,7 +136,7 @@ impl ModelState {
     ) -> Result<IndexSuccess, OpError> {
         if let Some(&etag) = self.completed_upload_etags.get(&upload_key.2) {
             return Ok(IndexSuccess::Completed {
-                version: manifest.version,
+                version_command_id: manifest.version,
                 etag,
             });
         }
@@ -144,7 +144,7 @@ impl ModelState {
             return Err(OpError::NoSuchUpload);
         };
         let Body::Parts { parts, .. } = &manifest.body else {
-            return Err(OpError::Invalid(
+            return Err(OpError::InvalidRequest(
                 "the manifest of a completed upload must list parts".into(),
             ));
         };
@@ -153,7 +153,7 @@ impl ModelState {
             let stored_part = upload
                 .parts
                 .get(&part.number)
-                .filter(|(stored_part, _)| stored_part.version == part.version);
+                .filter(|(stored_part, _)| stored_part.command_id == part.version);
             let (_, part_data) = stored_part.ok_or(OpError::InvalidPart(part.number))?;
             bytes.extend_from_slice(part_data);
             part_sizes.push(part_data.len() as u64);
@@ -162,7 +162,7 @@ impl ModelState {
         self.completed_upload_etags
             .insert(upload_key.2, manifest.etag);
         let completion = IndexSuccess::Completed {
-            version: manifest.version,
+            version_command_id: manifest.version,
             etag: manifest.etag,
         };
         let manifest = Arc::new(manifest);
@@ -180,7 +180,7 @@ impl ModelState {
 impl Model {
     pub fn with_master_key(encryption_settings: EncryptionSettings) -> Self {
         Self {
-            key_manager: Arc::new(KeyManager::new(&DataKey::random())),
+            key_manager: Arc::new(KeyManager::with_in_memory_keyring(&DataKey::random())),
             encryption: encryption_settings,
             ..Self::default()
         }
@@ -204,8 +204,8 @@ impl Model {
         dead_code,
         reason = "only some front ends' tests change the configuration"
     )]
-    pub fn update_config(&self, change: impl FnOnce(&mut Config)) {
-        self.state.lock().update_config(change);
+    pub fn update_config(&self, apply_change: impl FnOnce(&mut Config)) {
+        self.state.lock().update_config(apply_change);
     }
 
     /// Returns (number of objects, number of incomplete multipart uploads).
@@ -222,7 +222,7 @@ impl Model {
         summary: tenfour_ops::transfer::BodySummary,
     ) -> Result<PutResult, WriteError> {
         let mut state = self.state.lock();
-        let version = state.next_command_id();
+        let command_id = state.next_command_id();
         let modified_ms = tenfour_ops::now_ms();
         let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
         match destination {
@@ -240,7 +240,7 @@ impl Model {
                 let (headers, attributes) = split_attributes(headers);
                 let body = Body::Extents(Vec::new());
                 let manifest = Manifest {
-                    version,
+                    version: command_id,
                     size,
                     etag,
                     modified_ms,
@@ -259,28 +259,28 @@ impl Model {
             }
             WriteDestination::Part {
                 key,
-                upload: upload_id,
-                number: part_number,
+                upload_id,
+                part_number,
             } => {
                 let upload_key = (bucket.id, key.to_string(), upload_id);
-                let upload_id = state
+                let upload = state
                     .uploads
                     .get_mut(&upload_key)
                     .ok_or(WriteError::NoSuchUpload)?;
                 let part = Part {
                     number: part_number,
-                    version,
+                    command_id,
                     size,
                     etag,
                     checksums,
                     modified_ms,
                     extents: Vec::new(),
                 };
-                upload_id.parts.insert(part_number, (part, bytes.into()));
+                upload.parts.insert(part_number, (part, bytes.into()));
             }
         }
         Ok(PutResult {
-            version,
+            command_id,
             version_id: None,
             summary,
             modified_ms,
@@ -297,29 +297,26 @@ impl Model {
         let command_id = state.next_command_id();
         match make_command(bucket, command_id) {
             IndexCommand::DeleteObject {
-                bucket: bucket_id,
+                bucket,
                 key,
                 precondition,
             } => {
-                state.check_precondition(bucket_id, key.as_str(), &precondition)?;
-                let existed = state
-                    .objects
-                    .remove(&(bucket_id, key.to_string()))
-                    .is_some();
+                state.check_precondition(bucket, key.as_str(), &precondition)?;
+                let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexSuccess::Deleted { existed })
             }
             // The model has no versioning, so each key has only its null version. `conditions`
             // holds the same precondition as `DeleteObject` has, plus optional checks of the
             // object's size and modification time.
             IndexCommand::DeleteVersion {
-                bucket: bucket_id,
+                bucket,
                 key,
-                version,
+                version: version_ref,
                 conditions,
                 ..
             } => {
-                state.check_precondition(bucket_id, key.as_str(), &conditions.object)?;
-                let object_map_key = (bucket_id, key.to_string());
+                state.check_precondition(bucket, key.as_str(), &conditions.precondition)?;
+                let object_map_key = (bucket, key.to_string());
                 let existing_manifest = state
                     .objects
                     .get(&object_map_key)
@@ -328,41 +325,41 @@ impl Model {
                     |expected_value: Option<u64>, read_field: fn(&Manifest) -> u64| {
                         expected_value.is_none_or(|expected_value| {
                             existing_manifest
-                                .is_none_or(|existing| read_field(existing) == expected_value)
+                                .is_none_or(|manifest| read_field(manifest) == expected_value)
                         })
                     };
-                if !condition_holds(conditions.size, |existing| existing.size)
-                    || !condition_holds(conditions.modified_s, |existing| {
-                        existing.modified_ms / 1000
+                if !condition_holds(conditions.size, |manifest| manifest.size)
+                    || !condition_holds(conditions.modified_s, |manifest| {
+                        manifest.modified_ms / 1000
                     })
                 {
                     return Err(OpError::PreconditionFailed);
                 }
-                if !matches!(version, Some(VersionRef::Id(_))) {
+                if !matches!(version_ref, Some(VersionRef::Id(_))) {
                     state.objects.remove(&object_map_key);
                 }
                 Ok(IndexSuccess::VersionDeleted {
                     version_id: None,
-                    is_marker: false,
+                    is_delete_marker: false,
                 })
             }
             IndexCommand::CreateUpload {
-                bucket: bucket_id,
+                bucket,
                 key,
                 headers,
                 checksum,
                 created_ms,
             } => {
-                let upload_id = UploadId(command_id);
+                let upload = UploadId(command_id);
                 let view = UploadView {
                     key: key.to_string(),
-                    upload: upload_id,
+                    upload,
                     created_ms,
                     checksum,
                     headers,
                 };
                 state.uploads.insert(
-                    (bucket_id, key.to_string(), upload_id),
+                    (bucket, key.to_string(), upload),
                     IncompleteUpload {
                         view,
                         parts: BTreeMap::new(),
@@ -371,57 +368,57 @@ impl Model {
                 Ok(IndexSuccess::Done)
             }
             IndexCommand::CompleteUpload {
-                bucket: bucket_id,
+                bucket,
                 key,
-                upload: upload_id,
+                upload,
                 precondition,
                 manifest,
             } => {
                 if state
                     .uploads
-                    .contains_key(&(bucket_id, key.to_string(), upload_id))
+                    .contains_key(&(bucket, key.to_string(), upload))
                 {
-                    state.check_precondition(bucket_id, key.as_str(), &precondition)?;
+                    state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
                 state.complete_upload(
-                    (bucket_id, key.to_string(), upload_id),
+                    (bucket, key.to_string(), upload),
                     manifest,
                     Attributes::default(),
                 )
             }
             IndexCommand::CompleteVersionedUpload {
-                bucket: bucket_id,
+                bucket,
                 key,
-                upload: upload_id,
+                upload,
                 precondition,
                 manifest,
                 new_version,
             } => {
                 if state
                     .uploads
-                    .contains_key(&(bucket_id, key.to_string(), upload_id))
+                    .contains_key(&(bucket, key.to_string(), upload))
                 {
-                    state.check_precondition(bucket_id, key.as_str(), &precondition)?;
+                    state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
                 state.complete_upload(
-                    (bucket_id, key.to_string(), upload_id),
+                    (bucket, key.to_string(), upload),
                     manifest,
                     new_version.attributes,
                 )
             }
             IndexCommand::AbortUpload {
-                bucket: bucket_id,
+                bucket,
                 key,
-                upload: upload_id,
+                upload,
             } => {
-                let upload_key = (bucket_id, key.to_string(), upload_id);
+                let upload_key = (bucket, key.to_string(), upload);
                 if key.as_str().ends_with(COMPLETES_BEFORE_ABORT_SUFFIX) {
                     let etag = ETag {
                         md5: [0; 16],
                         parts: Some(0),
                     };
                     let body = Body::Parts {
-                        upload: upload_id,
+                        upload,
                         parts: Vec::new(),
                     };
                     let manifest = Manifest {
@@ -442,19 +439,19 @@ impl Model {
                     .ok_or(OpError::NoSuchUpload)
             }
             IndexCommand::ChangeAttributes {
-                bucket: bucket_id,
+                bucket,
                 key,
                 change: AttributeChange::Tags(tags),
                 ..
             } => {
                 let object = state
                     .objects
-                    .get_mut(&(bucket_id, key.to_string()))
+                    .get_mut(&(bucket, key.to_string()))
                     .ok_or(OpError::NoSuchKey)?;
                 object.attributes.tags = tags;
                 Ok(IndexSuccess::Version(VersionId::default()))
             }
-            other => Err(OpError::Invalid(format!(
+            other => Err(OpError::InvalidRequest(format!(
                 "the model does not support the command {other:?}"
             ))),
         }
@@ -466,7 +463,7 @@ impl Model {
         }
     }
 
-    fn authorized_bucket(&self, bucket: Bucket) -> AuthorizedBucket {
+    fn attach_cached_settings(&self, bucket: Bucket) -> AuthorizedBucket {
         AuthorizedBucket::new(bucket, &self.cached_config.lock())
     }
 
@@ -495,7 +492,9 @@ impl BodyStream for ModelBody {
             .unread_data
             .split_to(self.unread_data.len().min(100_000));
         if self.fails_at_last_chunk && self.unread_data.is_empty() {
-            return Some(Err(ReadError::Unavailable("injected read failure".into())));
+            return Some(Err(ReadError::ShardsUnavailable(
+                "injected read failure".into(),
+            )));
         }
         Some(Ok(chunk))
     }
@@ -515,7 +514,7 @@ fn resolve_range(
         return Ok((start, start + part_size));
     }
     requested_range
-        .resolve(size)
+        .to_byte_range(size)
         .ok_or(ReadError::InvalidRange { size })
 }
 
@@ -548,7 +547,7 @@ impl Backend for Model {
         &self,
         authorizer: &dyn Authorize,
         destination: WriteDestination,
-        source: &mut dyn Source,
+        source: &mut dyn ObjectSource,
     ) -> Result<PutResult, WriteError> {
         let bucket = self.authorize_bucket_access(authorizer)?;
         let mut bytes = Vec::new();
@@ -560,8 +559,9 @@ impl Backend for Model {
                     if key.as_str().ends_with(WRITE_TIMES_OUT_SUFFIX) =>
                 {
                     let read_result = tokio::time::timeout(SHORT_TIMEOUT, read_future).await;
-                    read_result
-                        .map_err(|_| WriteError::Unavailable("injected write timeout".into()))?
+                    read_result.map_err(|_| {
+                        WriteError::DisksUnavailable("injected write timeout".into())
+                    })?
                 }
                 _ => read_future.await,
             };
@@ -601,9 +601,9 @@ impl Backend for Model {
             .cloned();
         let object = object.ok_or(ReadError::NoSuchKey)?;
         let range = resolve_range(requested_range, &object)?;
-        let bytes = object.bytes.slice(range.0 as usize..range.1 as usize);
+        let unread_data = object.bytes.slice(range.0 as usize..range.1 as usize);
         let body = ModelBody {
-            unread_data: bytes,
+            unread_data,
             fails_at_last_chunk: key.as_str().ends_with(READ_FAILS_SUFFIX),
         };
         let part_count = object
@@ -631,7 +631,8 @@ impl Backend for Model {
         make_command: &CommandBuilder<'_>,
     ) -> Result<IndexSuccess, OpError> {
         let bucket = self.authorize_bucket_access(authorizer)?;
-        let result = self.apply_index_command(&self.authorized_bucket(bucket), make_command)?;
+        let result =
+            self.apply_index_command(&self.attach_cached_settings(bucket), make_command)?;
         if matches!(result, IndexSuccess::Deleted { .. }) {
             self.hang_if_requested().await;
         }
@@ -646,7 +647,7 @@ impl Backend for Model {
     ) -> Result<IndexResponse, OpError> {
         let bucket = self.authorize_bucket_access(authorizer)?;
         let state = self.state.lock();
-        match make_query(&self.authorized_bucket(bucket)) {
+        match make_query(&self.attach_cached_settings(bucket)) {
             IndexQuery::Uploads {
                 bucket,
                 prefix,
@@ -675,27 +676,26 @@ impl Backend for Model {
             IndexQuery::Parts {
                 bucket,
                 key,
-                upload,
-                after,
+                upload: upload_id,
+                after_part_number,
                 limit,
             } => {
-                let parts_page =
-                    state
-                        .uploads
-                        .get(&(bucket, key.to_string(), upload))
-                        .map(|upload| {
-                            let parts: Vec<Part> = upload
-                                .parts
-                                .range(after + 1..)
-                                .map(|(_, (part, _))| part.clone())
-                                .collect();
-                            let has_more = parts.len() > limit as usize;
-                            UploadPartsPage {
-                                upload: upload.view.clone(),
-                                parts: parts.into_iter().take(limit as usize).collect(),
-                                has_more,
-                            }
-                        });
+                let parts_page = state
+                    .uploads
+                    .get(&(bucket, key.to_string(), upload_id))
+                    .map(|upload| {
+                        let parts: Vec<Part> = upload
+                            .parts
+                            .range(after_part_number + 1..)
+                            .map(|(_, (part, _))| part.clone())
+                            .collect();
+                        let has_more = parts.len() > limit as usize;
+                        UploadPartsPage {
+                            upload: upload.view.clone(),
+                            parts: parts.into_iter().take(limit as usize).collect(),
+                            has_more,
+                        }
+                    });
                 Ok(IndexResponse::Parts(parts_page))
             }
             IndexQuery::IsEmpty { bucket } => {
@@ -709,7 +709,7 @@ impl Backend for Model {
                     .any(|(bucket_id, ..)| *bucket_id == bucket);
                 Ok(IndexResponse::IsEmpty(!has_objects && !has_uploads))
             }
-            other => Err(OpError::Invalid(format!(
+            other => Err(OpError::InvalidRequest(format!(
                 "the model does not support the query {other:?}"
             ))),
         }
@@ -721,19 +721,19 @@ impl Backend for Model {
         for ((_, key), object) in state
             .objects
             .iter()
-            .filter(|((bucket, _), _)| *bucket == request.bucket)
+            .filter(|((bucket_id, _), _)| *bucket_id == request.bucket)
         {
             let Some(key_after_prefix) = key.strip_prefix(&request.prefix) else {
                 continue;
             };
-            let prefix_end = request.delimiter.as_ref().and_then(|delimiter| {
+            let delimiter_end = request.delimiter.as_ref().and_then(|delimiter| {
                 key_after_prefix
                     .find(delimiter)
                     .map(|index| index + delimiter.len())
             });
-            let entry = match prefix_end {
-                Some(prefix_end) => {
-                    ListEntry::CommonPrefix(key[..request.prefix.len() + prefix_end].to_owned())
+            let entry = match delimiter_end {
+                Some(delimiter_end) => {
+                    ListEntry::CommonPrefix(key[..request.prefix.len() + delimiter_end].to_owned())
                 }
                 None => ListEntry::Object {
                     key: key.clone(),
@@ -810,7 +810,7 @@ impl Backend for Model {
                 etag,
                 modified_ms,
                 checksums,
-                version: CommandId {
+                command_id: CommandId {
                     lease: LeaseId(0),
                     sequence: 0,
                 },
@@ -822,7 +822,7 @@ impl Backend for Model {
             config_version,
             VersionPage {
                 entries,
-                is_truncated: page.has_more,
+                has_more: page.has_more,
             },
         ))
     }
@@ -875,14 +875,14 @@ impl Backend for Model {
                 Ok(ClusterSuccess::Bucket(bucket))
             }
             ClusterCommand::ChangeBucket {
-                bucket: bucket_id,
+                bucket,
                 change: BucketChange::Document { name, text },
             } => {
                 state.update_config(|config| {
-                    let mut settings = (*config.bucket_settings(bucket_id)).clone();
+                    let mut settings = (*config.bucket_settings(bucket)).clone();
                     settings.documents.remove(&name);
                     settings.documents.extend(text.map(|text| (name, text)));
-                    config.settings.insert(bucket_id, Arc::new(settings));
+                    config.settings.insert(bucket, Arc::new(settings));
                 });
                 Ok(ClusterSuccess::Done)
             }
@@ -890,20 +890,18 @@ impl Backend for Model {
                 deletion_attempt: 1,
             }),
             ClusterCommand::FinishCloseBucket {
-                bucket: bucket_id,
-                is_empty,
-                ..
+                bucket, is_empty, ..
             } => {
                 if is_empty {
                     state.update_config(|config| {
                         config
                             .buckets
-                            .retain(|_, existing_bucket| existing_bucket.id != bucket_id);
+                            .retain(|_, existing_bucket| existing_bucket.id != bucket);
                     });
                 }
                 Ok(ClusterSuccess::Done)
             }
-            other => Err(OpError::Invalid(format!(
+            other => Err(OpError::InvalidRequest(format!(
                 "the model does not support the command {other:?}"
             ))),
         }

@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 
 pub struct RdmaTestServer {
     pub shm_endpoint: Endpoint,
-    pub tcp: Endpoint,
+    pub tcp_endpoint: Endpoint,
     /// Set only in the test VM (`tools/with-rxe`), which has an RDMA device.
     pub verbs_endpoint: Option<Endpoint>,
     pub status: RdmaServerStatus,
@@ -65,7 +65,7 @@ impl RdmaTestServer {
         let server_task = tokio::spawn(server.run(async move { drop(stop_rx.await) }));
         Self {
             shm_endpoint,
-            tcp: tcp_endpoint,
+            tcp_endpoint,
             verbs_endpoint,
             status,
             _dir: dir,
@@ -82,7 +82,7 @@ impl RdmaTestServer {
     pub fn endpoint(&self, provider: Provider) -> Endpoint {
         match provider {
             Provider::Shm => self.shm_endpoint.clone(),
-            Provider::Tcp => self.tcp.clone(),
+            Provider::Tcp => self.tcp_endpoint.clone(),
             Provider::Verbs => self
                 .verbs_endpoint
                 .clone()
@@ -90,13 +90,13 @@ impl RdmaTestServer {
         }
     }
 
-    pub async fn client(&self, provider: Provider, credentials: (&str, &str)) -> Client {
-        Client::connect(self.config(provider, credentials))
+    pub async fn connect_client(&self, provider: Provider, credentials: (&str, &str)) -> Client {
+        Client::connect(self.client_config(provider, credentials))
             .await
             .unwrap()
     }
 
-    pub fn config(&self, provider: Provider, credentials: (&str, &str)) -> ClientConfig {
+    pub fn client_config(&self, provider: Provider, credentials: (&str, &str)) -> ClientConfig {
         let mut config = ClientConfig::new(credentials.0, credentials.1);
         config.endpoints = vec![self.endpoint(provider)];
         config
@@ -239,7 +239,7 @@ pub fn derive_login_secrets(
     )
 }
 
-pub fn login_request(secrets: &LoginSecrets, access_key: &str, date: &str) -> Login {
+pub fn build_login_request(secrets: &LoginSecrets, access_key: &str, date: &str) -> Login {
     Login {
         access_key: access_key.to_owned(),
         date: date.to_owned(),
@@ -281,7 +281,12 @@ impl RawClient {
             credentials,
             &date,
         );
-        match send_login(&connection, &login_request(&secrets, credentials.0, &date)).await {
+        match send_login(
+            &connection,
+            &build_login_request(&secrets, credentials.0, &date),
+        )
+        .await
+        {
             Some(LoginResponse::Accepted(proof)) => assert!(secrets.verify_gateway_proof(proof)),
             Some(LoginResponse::Rejected(error)) => return Err(error),
             None => panic!("the gateway disconnected during login"),
@@ -312,10 +317,10 @@ impl RawClient {
 
     /// Builds the frame that carries `message`, and advances the sequence number.
     pub fn build_frame(&mut self, message: &ToGateway) -> Vec<u8> {
-        let message = message.to_bytes();
-        let header = self.frame_signer.header(&message).unwrap();
+        let message_bytes = message.to_bytes();
+        let header = self.frame_signer.header(&message_bytes).unwrap();
         self.frame_signer.advance_sequence();
-        [&header[..], &message].concat()
+        [&header[..], &message_bytes].concat()
     }
 
     pub async fn send(&mut self, message: &ToGateway) {
@@ -325,7 +330,7 @@ impl RawClient {
 
     pub async fn send_request(&mut self, request_id: u32, request: Request) {
         self.send(&ToGateway::Request {
-            id: request_id,
+            request_id,
             request,
         })
         .await;

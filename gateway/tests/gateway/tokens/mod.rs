@@ -52,12 +52,12 @@ fn rdma_put_request(path: &str, token: &str) -> TestRequest {
 }
 
 /// Returns the response's HTTP status, S3 error code and `x-amz-rdma-reply` header.
-fn status_code_and_rdma_reply(response: &TestResponse) -> (u16, String, Option<&str>) {
-    let reply = response
+fn status_error_and_reply(response: &TestResponse) -> (u16, String, Option<&str>) {
+    let rdma_reply = response
         .headers
         .get(REPLY_HEADER)
         .map(|value| value.to_str().unwrap());
-    (response.status.as_u16(), response.code(), reply)
+    (response.status.as_u16(), response.code(), rdma_reply)
 }
 
 /// Reads an object over plain HTTP, or returns `None` if it does not exist.

@@ -10,7 +10,7 @@
 
 use super::{
     DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_photos_bucket, create_upload, queue_pair_token,
-    rdma_put_request, read_over_http, send_ok, status_code_and_rdma_reply,
+    rdma_put_request, read_over_http, send_ok, status_error_and_reply,
 };
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -72,7 +72,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
         ] {
             let response = rdma_put_request(path, &token).send(server.address).await;
             assert_eq!(
-                status_code_and_rdma_reply(&response),
+                status_error_and_reply(&response),
                 (501, "RDMANotSupported".into(), Some("501")),
                 "{path} {token}"
             );
@@ -106,7 +106,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn malformed_descriptor_is_400_for_put_upload_part_and_get() {
+async fn malformed_token_is_400_for_put_upload_part_and_get() {
     let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
@@ -132,7 +132,7 @@ async fn malformed_descriptor_is_400_for_put_upload_part_and_get() {
         for path in ["/photos/new", "/photos/old", &part_path] {
             let response = rdma_put_request(path, token).send(server.address).await;
             assert_eq!(
-                status_code_and_rdma_reply(&response),
+                status_error_and_reply(&response),
                 (400, "InvalidRDMAToken".into(), None),
                 "{path} {token}"
             );
@@ -143,7 +143,7 @@ async fn malformed_descriptor_is_400_for_put_upload_part_and_get() {
             ..request_with_body
         };
         assert_eq!(
-            status_code_and_rdma_reply(&request_with_body.send(server.address).await).1,
+            status_error_and_reply(&request_with_body.send(server.address).await).1,
             "InvalidRDMAToken",
             "{token}"
         );
@@ -152,7 +152,7 @@ async fn malformed_descriptor_is_400_for_put_upload_part_and_get() {
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&get_response),
+            status_error_and_reply(&get_response),
             (400, "InvalidRDMAToken".into(), None),
             "{token}"
         );
@@ -172,7 +172,7 @@ async fn malformed_descriptor_is_400_for_put_upload_part_and_get() {
 }
 
 #[tokio::test]
-async fn descriptor_header_must_be_signed_and_sent_once() {
+async fn token_header_must_be_signed_and_sent_once() {
     let server = start_server().await;
     for token in unservable_tokens() {
         let unsigned_request = TestRequest::new("PUT", "/photos/k", ALICE)
@@ -180,7 +180,7 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
             .unsigned_header(TOKEN_HEADER, &token);
         let response = unsigned_request.send(server.address).await;
         assert_eq!(
-            status_code_and_rdma_reply(&response),
+            status_error_and_reply(&response),
             (403, "AccessDenied".into(), None)
         );
         let get_response = TestRequest::new("GET", "/photos/k", ALICE)
@@ -188,7 +188,7 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&get_response),
+            status_error_and_reply(&get_response),
             (403, "AccessDenied".into(), None)
         );
         let duplicate_header_response = rdma_put_request("/photos/k", &token)
@@ -196,7 +196,7 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&duplicate_header_response).1,
+            status_error_and_reply(&duplicate_header_response).1,
             "InvalidRequest"
         );
         let wrong_secret_request = TestRequest {
@@ -204,7 +204,7 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
             ..rdma_put_request("/photos/k", &token)
         };
         assert_eq!(
-            status_code_and_rdma_reply(&wrong_secret_request.send(server.address).await).1,
+            status_error_and_reply(&wrong_secret_request.send(server.address).await).1,
             "SignatureDoesNotMatch"
         );
         let other_user_request = TestRequest {
@@ -212,7 +212,7 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
             ..rdma_put_request("/photos/k", &token)
         };
         assert_eq!(
-            status_code_and_rdma_reply(&other_user_request.send(server.address).await).1,
+            status_error_and_reply(&other_user_request.send(server.address).await).1,
             "AccessDenied"
         );
     }
@@ -294,7 +294,7 @@ async fn unservable_get_falls_back_to_http_with_reason() {
             ""
         );
         assert_eq!(
-            status_code_and_rdma_reply(&get_request("/photos/none").send(server.address).await).1,
+            status_error_and_reply(&get_request("/photos/none").send(server.address).await).1,
             "NoSuchKey"
         );
     }
@@ -302,7 +302,7 @@ async fn unservable_get_falls_back_to_http_with_reason() {
 }
 
 #[tokio::test]
-async fn operations_that_transfer_no_object_data_ignore_the_descriptor() {
+async fn operations_without_object_data_ignore_the_token() {
     let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
@@ -350,7 +350,7 @@ async fn operations_that_transfer_no_object_data_ignore_the_descriptor() {
 /// If a request has both a body and an RDMA token, the gateway either stores the body or rejects
 /// the request. It never stores the contents of the client's RDMA buffer in place of the body.
 #[tokio::test]
-async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
+async fn body_with_token_is_stored_or_rejected_never_replaced() {
     let server = start_server().await;
     let request_with_token = |token: &str, path: &str| {
         TestRequest::new("PUT", path, ALICE)
@@ -368,7 +368,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     }
     let rc_token = unservable_tokens().pop().unwrap();
     assert_eq!(
-        status_code_and_rdma_reply(
+        status_error_and_reply(
             &request_with_token(&rc_token, "/photos/k")
                 .send(server.address)
                 .await
@@ -389,7 +389,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
         .body("0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n");
     assert_eq!(
-        status_code_and_rdma_reply(&chunked_request.send(server.address).await).1,
+        status_error_and_reply(&chunked_request.send(server.address).await).1,
         "InvalidRequest"
     );
     let hashed_payload_response = rdma_put_request("/photos/k", &rc_token)
@@ -397,7 +397,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .send(server.address)
         .await;
     assert_eq!(
-        status_code_and_rdma_reply(&hashed_payload_response).1,
+        status_error_and_reply(&hashed_payload_response).1,
         "InvalidRequest"
     );
     // The request announces a trailing checksum, but has no body that could carry the trailer.
@@ -405,7 +405,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         let trailer_request = rdma_put_request("/photos/k", &rc_token)
             .header("x-amz-trailer", &format!("x-amz-checksum-{algorithm}"));
         assert_eq!(
-            status_code_and_rdma_reply(&trailer_request.send(server.address).await).1,
+            status_error_and_reply(&trailer_request.send(server.address).await).1,
             "InvalidRequest",
             "{algorithm}"
         );
@@ -424,18 +424,18 @@ fn s3rdma_connect_request() -> TestRequest {
         .header("x-amz-rdma-psn", "00a1b2")
 }
 
-fn hipobject_prepare_request(object_path: &str, operation: &str) -> TestRequest {
+fn hipobject_prepare_request(object_path: &str, http_method: &str) -> TestRequest {
     control_request("/.hipobj-rc/prepare")
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
         .header(TOKEN_HEADER, &queue_pair_token())
         .header("x-amz-rdma-psn", "00a1b2")
         .header("x-amz-rdma-cookie", "deadbeef")
-        .header("x-amz-rdma-op", operation)
+        .header("x-amz-rdma-op", http_method)
         .header("x-amz-rdma-target", object_path)
         .header("x-amz-rdma-size", "5")
 }
 
-fn session_request(path: &str) -> TestRequest {
+fn control_request_with_session(path: &str) -> TestRequest {
     control_request(path)
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
         .header("x-amz-rdma-session", &"5a".repeat(16))
@@ -451,7 +451,7 @@ async fn control_requests_are_authenticated_and_validated() {
                 .send(server.address)
                 .await;
             assert_eq!(
-                status_code_and_rdma_reply(&wrong_secret_response).1,
+                status_error_and_reply(&wrong_secret_response).1,
                 "SignatureDoesNotMatch",
                 "{path}"
             );
@@ -459,7 +459,7 @@ async fn control_requests_are_authenticated_and_validated() {
                 .send(server.address)
                 .await;
             assert_eq!(
-                status_code_and_rdma_reply(&unknown_user_response).1,
+                status_error_and_reply(&unknown_user_response).1,
                 "InvalidAccessKeyId",
                 "{path}"
             );
@@ -468,7 +468,7 @@ async fn control_requests_are_authenticated_and_validated() {
                 .send(server.address)
                 .await;
             assert_eq!(
-                status_code_and_rdma_reply(&unsigned_response).1,
+                status_error_and_reply(&unsigned_response).1,
                 "AccessDenied",
                 "{path}"
             );
@@ -488,7 +488,7 @@ async fn control_requests_are_authenticated_and_validated() {
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&with_body_response).1,
+            status_error_and_reply(&with_body_response).1,
             "InvalidRequest",
             "{path}"
         );
@@ -497,7 +497,7 @@ async fn control_requests_are_authenticated_and_validated() {
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&bad_checksum_response).1,
+            status_error_and_reply(&bad_checksum_response).1,
             "BadDigest",
             "{path}"
         );
@@ -527,17 +527,17 @@ async fn gateway_without_rdma_declines_s3rdma_and_hipobject_sessions() {
     .await;
     let response = s3rdma_connect_request().send(server.address).await;
     assert_eq!(
-        status_code_and_rdma_reply(&response),
+        status_error_and_reply(&response),
         (501, "RDMANotSupported".into(), Some("501"))
     );
-    for (object_path, operation) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
-        let response = hipobject_prepare_request(object_path, operation)
+    for (object_path, http_method) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
+        let response = hipobject_prepare_request(object_path, http_method)
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&response),
+            status_error_and_reply(&response),
             (501, "RDMANotSupported".into(), Some("501")),
-            "{operation}"
+            "{http_method}"
         );
         assert_eq!(
             response.headers["x-amz-rdma-protocol-status"],
@@ -554,17 +554,20 @@ async fn gateway_without_rdma_declines_s3rdma_and_hipobject_sessions() {
         ),
         (501, &"unsupported".parse().unwrap())
     );
-    let ready_response = session_request("/.hipobj-rc/ready")
+    let ready_response = control_request_with_session("/.hipobj-rc/ready")
         .header("x-amz-rdma-qpn", "12")
         .send(server.address)
         .await;
     assert_eq!(
-        status_code_and_rdma_reply(&ready_response),
+        status_error_and_reply(&ready_response),
         (404, "NoSuchRDMASession".into(), None)
     );
     for path in ["/.hipobj-rc/cancel", "/.s3rdma-rc/disconnect"] {
         assert_eq!(
-            session_request(path).send(server.address).await.status,
+            control_request_with_session(path)
+                .send(server.address)
+                .await
+                .status,
             StatusCode::NO_CONTENT
         );
     }
@@ -702,7 +705,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
         domain: Some("s3.test".to_owned()),
         ..HttpConfig::default()
     };
-    let server = create_photos_bucket(ModelServer::with_model(model, config).await).await;
+    let server = create_photos_bucket(ModelServer::start_with_model(model, config).await).await;
     let address = server.address;
     let mut request = TestRequest::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
     request
@@ -722,7 +725,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
 /// A gateway that is configured for RDMA but has no device reports why it declines RDMA requests.
 #[tokio::test]
 async fn missing_device_is_reported_with_reason() {
-    let Err(reason) = Provider::Verbs.check_available() else {
+    let Err(unavailable_reason) = Provider::Verbs.check_available() else {
         println!("skipped: this test needs a machine without an RDMA device");
         return;
     };
@@ -734,7 +737,7 @@ async fn missing_device_is_reported_with_reason() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let server = create_photos_bucket(
-        ModelServer::with_model(
+        ModelServer::start_with_model(
             model,
             HttpConfig {
                 rdma_tokens: token_config,
@@ -756,12 +759,12 @@ async fn missing_device_is_reported_with_reason() {
     ] {
         let response = request.send(server.address).await;
         assert_eq!(
-            status_code_and_rdma_reply(&response),
+            status_error_and_reply(&response),
             (501, "RDMANotSupported".into(), Some("501"))
         );
         assert!(
-            response.text().contains(&reason.to_string()),
-            "{} should contain {reason}",
+            response.text().contains(&unavailable_reason.to_string()),
+            "{} should contain {unavailable_reason}",
             response.text()
         );
     }

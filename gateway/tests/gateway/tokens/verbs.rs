@@ -13,7 +13,7 @@
 
 use super::{
     TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http, send_ok,
-    status_code_and_rdma_reply,
+    status_error_and_reply,
 };
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::bind_http;
@@ -88,7 +88,7 @@ async fn start(token_config: TokenConfig) -> ModelServer {
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     create_photos_bucket(
-        ModelServer::with_model(
+        ModelServer::start_with_model(
             model,
             HttpConfig {
                 rdma_tokens: token_config,
@@ -434,12 +434,13 @@ async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
             .put_agreed(("photos", "parts"), Some((&upload_id, 2)), &part_buffers[1])
             .await
             .unwrap();
-        let third_request = TestRequest::new(
+        let third_part_request = TestRequest::new(
             "PUT",
             &format!("/photos/parts?partNumber=3&uploadId={upload_id}"),
             ALICE,
         );
-        let third_part_response = send_ok(third_request.body(part_data[2].clone()), &server).await;
+        let third_part_response =
+            send_ok(third_part_request.body(part_data[2].clone()), &server).await;
         let etags = [
             first_part_result.etag,
             second_part_result.etag,
@@ -517,7 +518,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                     )
                     .await;
                     assert_eq!(
-                        status_code_and_rdma_reply(&response),
+                        status_error_and_reply(&response),
                         (500, "RDMATransferFailed".into(), None),
                         "{fault}"
                     );
@@ -543,7 +544,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             )
             .await;
             assert_eq!(
-                status_code_and_rdma_reply(&response),
+                status_error_and_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{fault}"
             );
@@ -559,7 +560,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             )
             .await;
             assert_eq!(
-                status_code_and_rdma_reply(&retry_response).1,
+                status_error_and_reply(&retry_response).1,
                 "InvalidRDMAToken"
             );
         }
@@ -574,7 +575,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             .send(server.address)
             .await;
         assert_eq!(
-            status_code_and_rdma_reply(&get_response),
+            status_error_and_reply(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
         assert!(
@@ -639,7 +640,7 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         );
         let (response, ()) = tokio::join!(put_future, close_queue_pair);
         assert_eq!(
-            status_code_and_rdma_reply(&response),
+            status_error_and_reply(&response),
             (500, "RDMATransferFailed".into(), None)
         );
         drop(grant);
@@ -659,7 +660,7 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
             PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
         let response = unwritten_transfer.send_ready(&server).await;
         assert_eq!(
-            status_code_and_rdma_reply(&response),
+            status_error_and_reply(&response),
             (500, "RDMATransferFailed".into(), None)
         );
         unwritten_transfer.assert_cannot_write().await;
@@ -705,12 +706,12 @@ async fn open_half_connected_queue_pair(
             request.header(name, value)
         });
     let response = send_ok(request, server).await;
-    let request_headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
+    let response_headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
     (
         queue_pair,
-        ConnectResponse::from_headers(&request_headers[..]).unwrap(),
+        ConnectResponse::from_headers(&response_headers[..]).unwrap(),
     )
 }
 
@@ -814,17 +815,17 @@ fn open_raw_domain() -> ForeignDomain {
 struct PreparedTransfer {
     domain: ForeignDomain,
     queue_pair: ForeignPair,
-    session: String,
+    session_id: String,
     gateway_buffer: RemoteAddress,
     object_size: usize,
 }
 
 impl PreparedTransfer {
     async fn prepare(
-        model_server: &ModelServer,
+        server: &ModelServer,
         _: &TokenClient,
         object_path: &str,
-        size: usize,
+        object_size: usize,
     ) -> Self {
         let domain = open_raw_domain();
         let queue_pair = domain
@@ -845,8 +846,8 @@ impl PreparedTransfer {
             .header("x-amz-rdma-cookie", "0000c00c")
             .header("x-amz-rdma-op", "PUT")
             .header("x-amz-rdma-target", object_path)
-            .header("x-amz-rdma-size", &size.to_string());
-        let response = send_ok(request, model_server).await;
+            .header("x-amz-rdma-size", &object_size.to_string());
+        let response = send_ok(request, server).await;
         let header_text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let hex_header = |name: &str| u64::from_str_radix(&header_text(name), 16).unwrap();
         let gateway_queue_pair: QueuePairToken = header_text("x-amz-rdma-reply")
@@ -873,9 +874,9 @@ impl PreparedTransfer {
         Self {
             domain,
             queue_pair,
-            session: header_text("x-amz-rdma-session"),
+            session_id: header_text("x-amz-rdma-session"),
             gateway_buffer,
-            object_size: size,
+            object_size,
         }
     }
 
@@ -887,7 +888,7 @@ impl PreparedTransfer {
         TestRequest::new("POST", "/.hipobj-rc/ready", ALICE)
             .header("content-length", "0")
             .header("x-amz-rdma-protocol", "hipobj-rc-v2")
-            .header("x-amz-rdma-session", &self.session)
+            .header("x-amz-rdma-session", &self.session_id)
             .header("x-amz-rdma-cookie", cookie)
             .header(
                 "x-amz-rdma-qpn",
@@ -977,7 +978,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             }
             let response = request_task.await.unwrap();
             assert_eq!(
-                status_code_and_rdma_reply(&response),
+                status_error_and_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{fault}"
             );
@@ -1001,11 +1002,11 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             ..transfer.ready_request("0000c00c")
         };
         assert_eq!(
-            status_code_and_rdma_reply(&other_user_request.send(server.address).await),
+            status_error_and_reply(&other_user_request.send(server.address).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         assert_eq!(
-            status_code_and_rdma_reply(
+            status_error_and_reply(
                 &transfer
                     .ready_request("deadbeef")
                     .send(server.address)
@@ -1015,7 +1016,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             "AccessDenied"
         );
         assert_eq!(
-            status_code_and_rdma_reply(&transfer.send_ready(&server).await),
+            status_error_and_reply(&transfer.send_ready(&server).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         transfer.assert_cannot_write().await;
@@ -1060,7 +1061,7 @@ async fn prepared_transfer_uses_bucket_encryption() {
             rdma_tokens: base_token_config(),
             ..HttpConfig::default()
         };
-        let server = create_photos_bucket(ModelServer::with_model(model, config).await).await;
+        let server = create_photos_bucket(ModelServer::start_with_model(model, config).await).await;
         let client = open_client(server.address, ALICE, 4 << 20);
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
         let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
@@ -1103,7 +1104,7 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
             ..rdma_put_request("/bobs/k", &token)
         };
         assert_eq!(
-            status_code_and_rdma_reply(&other_user_request.send(server.address).await),
+            status_error_and_reply(&other_user_request.send(server.address).await),
             (400, "InvalidRDMAToken".into(), None)
         );
         drop(grant);

@@ -23,27 +23,27 @@ use crate::ffi::{PinnedMemory, on_host};
 struct DeviceAllocation {
     context: Arc<CudaContext>,
     start_address: u64,
-    bytes: usize,
+    size_bytes: usize,
     is_freed: Arc<AtomicBool>,
 }
 
 impl DeviceAllocation {
-    fn new(bytes: usize) -> Self {
+    fn new(size_bytes: usize) -> Self {
         let context = CudaContext::open(0).unwrap();
         let _context_guard = context.enter_scoped().unwrap();
         // SAFETY: a context is current.
-        let start_address = unsafe { result::malloc_sync(bytes) }.unwrap();
+        let start_address = unsafe { result::malloc_sync(size_bytes) }.unwrap();
         Self {
             context,
             start_address,
-            bytes,
+            size_bytes,
             is_freed: Arc::default(),
         }
     }
 
     /// Returns a non-owning view of `range`. The caller must keep the allocation alive while the
     /// view is in use.
-    fn subrange(&self, range: Range<usize>) -> BorrowedRange {
+    fn borrow_range(&self, range: Range<usize>) -> BorrowedRange {
         BorrowedRange(self.start_address + range.start as u64, range.len())
     }
 }
@@ -64,7 +64,7 @@ unsafe impl CudaMemory for DeviceAllocation {
     }
 
     fn bytes(&self) -> usize {
-        self.bytes
+        self.size_bytes
     }
 
     fn is_writable(&self) -> bool {
@@ -161,11 +161,11 @@ fn non_device_memory_is_rejected() {
         room: available_bytes,
     };
     assert_eq!(
-        region_error(allocation.subrange(0..10_001)),
+        region_error(allocation.borrow_range(0..10_001)),
         too_long_error(start_address, 10_001, 10_000)
     );
     assert_eq!(
-        region_error(allocation.subrange(9_000..10_001)),
+        region_error(allocation.borrow_range(9_000..10_001)),
         too_long_error(start_address + 9_000, 1_001, 1_000)
     );
     assert_eq!(
@@ -173,7 +173,7 @@ fn non_device_memory_is_rejected() {
         PointerError::Unknown(start_address)
     );
 
-    let region = devices.region(allocation.subrange(100..200)).unwrap();
+    let region = devices.region(allocation.borrow_range(100..200)).unwrap();
     let out_of_range_error = too_long_error(start_address + 100, 101, 100);
     assert_eq!(
         region.read(1, &mut [0; 100]),
@@ -204,10 +204,10 @@ fn dma_buf_exposes_the_same_bytes() {
     let whole_region = devices.region(DeviceAllocation::new(20_000)).unwrap();
     let data = random_bytes(20_000);
     whole_region.write(0, &data).unwrap();
-    let subregion = devices
+    let inner_region = devices
         .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
-    let dma_buf = subregion.export_dma_buf().unwrap();
+    let dma_buf = inner_region.export_dma_buf().unwrap();
     // The mock driver reports where the exported range starts by setting the file position.
     let mut file = File::from(dma_buf.file);
     let start_offset = file.stream_position().unwrap() + dma_buf.offset;
@@ -216,8 +216,8 @@ fn dma_buf_exposes_the_same_bytes() {
     assert!(read_back == data[8_208..17_208]);
     file.write_all_at(b"by another device", start_offset + 3)
         .unwrap();
-    subregion.flush_rdma_writes().unwrap();
-    subregion.read(3, &mut read_back[..17]).unwrap();
+    inner_region.flush_rdma_writes().unwrap();
+    inner_region.read(3, &mut read_back[..17]).unwrap();
     assert_eq!(&read_back[..17], b"by another device");
     let unaligned_region = devices
         .region(BorrowedRange(whole_region.address() + 1, 9_000))
@@ -255,10 +255,14 @@ fn unshareable_memory_can_still_be_copied() {
 fn contiguous_mappings_form_one_region() {
     let devices = CudaDevices::default();
     let allocation = DeviceAllocation::new(10_000);
-    drop(devices.region(allocation.subrange(100..10_000)).unwrap());
+    drop(
+        devices
+            .region(allocation.borrow_range(100..10_000))
+            .unwrap(),
+    );
     let available_bytes = 9_900;
     let error = devices
-        .region(allocation.subrange(100..10_001))
+        .region(allocation.borrow_range(100..10_001))
         .unwrap_err();
     assert_eq!(
         error,
@@ -283,7 +287,9 @@ fn missing_driver_is_reported() {
 
 #[test]
 fn runs_against_mock_driver() {
-    let Some(dir) = on_host::compile_shared_library("tests/driver/cuda.cpp", "libcuda.so") else {
+    let Some(mock_driver_dir) =
+        on_host::compile_shared_library("tests/driver/cuda.cpp", "libcuda.so")
+    else {
         return;
     };
     for (test_name, (env_name, env_value)) in [
@@ -311,7 +317,7 @@ fn runs_against_mock_driver() {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
             .args(["--ignored", test_name])
-            .env("LD_LIBRARY_PATH", dir.path())
+            .env("LD_LIBRARY_PATH", mock_driver_dir.path())
             .env(env_name, env_value);
         let process_output = command.output().unwrap();
         let stdout = String::from_utf8_lossy(&process_output.stdout);

@@ -192,7 +192,7 @@ pub enum ClusterCommand {
     DrainNode { node: NodeId },
     /// Drains node `from` by moving its placement group slots to node `to`, which must not have
     /// been admitted yet.
-    ReplaceNode { from: NodeId, to: NodeId },
+    ReplaceNode { old_node: NodeId, new_node: NodeId },
     /// Removes a node from the map permanently. Rejected while any placement group slot is on the
     /// node or still moving off it.
     RemoveNode { node: NodeId },
@@ -242,7 +242,7 @@ pub enum ClusterCommand {
         quota: Quota,
         /// Revision of the shares from which the new shares were computed, as reported by the
         /// metadata groups.
-        revision: u64,
+        expected_revision: u64,
         /// Each metadata group's share. A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
@@ -277,7 +277,7 @@ pub enum ClusterCommand {
     /// Sets the object count above which groups are split automatically.
     SetSplitThreshold {
         /// 0 disables automatic splitting; `None` restores the default.
-        objects: Option<u64>,
+        max_objects: Option<u64>,
     },
     /// Like `StartBackup`, but for a full backup. A full backup may take hours, and incremental
     /// backups can complete in the meantime.
@@ -291,7 +291,7 @@ pub enum ClusterCommand {
     MoveGroup {
         group: MetaGroupId,
         /// The source replica.
-        from: u64,
+        source_replica: u64,
         /// The destination replica, which must be a member of group 0.
         destination_replica: u64,
     },

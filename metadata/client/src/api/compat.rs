@@ -48,7 +48,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     map,
                     leases,
                     fences_pending,
-                    node_silence_ms: silent_ms,
+                    node_silence_ms,
                     suspected_nodes,
                     repair,
                     ..
@@ -58,7 +58,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     map,
                     leases,
                     fences_pending,
-                    silent_ms,
+                    node_silence_ms,
                     suspected_nodes,
                     repair,
                 );
@@ -108,7 +108,7 @@ mod tests {
         Frame {
             request_id: 1,
             kind: FrameKind::Success,
-            group: 0,
+            group_id: 0,
             body: Bytes::from_static(bytes),
         }
         .decode_extensible()

@@ -17,7 +17,7 @@ const WINDOW_BYTES: usize = 32;
 pub struct Delta {
     ops: Vec<DeltaOp>,
     /// Digest of the new bytes.
-    digest: [u8; DIGEST_BYTES],
+    new_bytes_digest: [u8; DIGEST_BYTES],
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,19 +40,19 @@ impl fmt::Debug for Delta {
 }
 
 impl Delta {
-    /// Computes the delta from `old` to `new`.
-    pub fn between(old: &[u8], new: &[u8]) -> Self {
-        let windows = old.chunks_exact(WINDOW_BYTES).enumerate();
+    /// Computes the delta from `old_bytes` to `new_bytes`.
+    pub fn between(old_bytes: &[u8], new_bytes: &[u8]) -> Self {
+        let windows = old_bytes.chunks_exact(WINDOW_BYTES).enumerate();
         let window_offsets: HashMap<&[u8], usize> = windows
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
         let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
-        // `expected_offset` is the position in `old` just after the previous match or literal. It
+        // `expected_offset` is the position in `old_bytes` just after the previous match or literal. It
         // is tried first, because it matches unless bytes were inserted or removed.
-        let (mut remaining_new, mut expected_offset) = (new, 0);
+        let (mut remaining_new, mut expected_offset) = (new_bytes, 0);
         while let Some((first_byte, tail)) = remaining_new.split_first() {
             let match_offset: Option<usize> =
-                if common_prefix_len(old, expected_offset, remaining_new)
+                if common_prefix_len(old_bytes, expected_offset, remaining_new)
                     >= WINDOW_BYTES.min(remaining_new.len())
                 {
                     Some(expected_offset)
@@ -63,7 +63,7 @@ impl Delta {
                 };
             match match_offset {
                 Some(offset) => {
-                    let match_len: usize = common_prefix_len(old, offset, remaining_new);
+                    let match_len: usize = common_prefix_len(old_bytes, offset, remaining_new);
                     if !pending_literal.is_empty() {
                         ops.push(DeltaOp::Insert(std::mem::take(&mut pending_literal)));
                     }
@@ -87,28 +87,28 @@ impl Delta {
         }
         Self {
             ops,
-            digest: digest(new),
+            new_bytes_digest: digest(new_bytes),
         }
     }
 
-    /// Returns the new bytes, or `None` if the delta was not computed from `old`.
-    pub fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
-        let mut new: Vec<u8> = Vec::with_capacity(old.len());
+    /// Returns the new bytes, or `None` if the delta was not computed from `old_bytes`.
+    pub fn apply(&self, old_bytes: &[u8]) -> Option<Vec<u8>> {
+        let mut new_bytes: Vec<u8> = Vec::with_capacity(old_bytes.len());
         for op in &self.ops {
-            let bytes: &[u8] = match op {
+            let op_bytes: &[u8] = match op {
                 DeltaOp::Copy { offset, len } => {
                     let start: usize = *offset as usize;
-                    old.get(start..start.checked_add(*len as usize)?)?
+                    old_bytes.get(start..start.checked_add(*len as usize)?)?
                 }
                 DeltaOp::Insert(bytes) => bytes,
             };
             // Limit the output, so that a small delta cannot exhaust memory.
-            if new.len() + bytes.len() > MESSAGE_BYTES_MAX {
+            if new_bytes.len() + op_bytes.len() > MESSAGE_BYTES_MAX {
                 return None;
             }
-            new.extend_from_slice(bytes);
+            new_bytes.extend_from_slice(op_bytes);
         }
-        (digest(&new) == self.digest).then_some(new)
+        (digest(&new_bytes) == self.new_bytes_digest).then_some(new_bytes)
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
         };
         let oversized_delta = Delta {
             ops: vec![copy_op; 1000],
-            digest: delta.digest,
+            new_bytes_digest: delta.new_bytes_digest,
         };
         assert_eq!(oversized_delta.apply(&old), None);
     }

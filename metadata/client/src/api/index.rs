@@ -26,8 +26,8 @@ mod usage;
 mod versions;
 
 pub use import::{
-    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, ImportScan, ImportState, ImportedKey,
-    TOMBSTONES_DOCUMENT,
+    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, ImportScan, ImportState,
+    KeyImportState, TOMBSTONES_DOCUMENT,
 };
 pub use lifecycle::LifecycleScanProgress;
 pub use rejection::IndexRejection;
@@ -220,7 +220,7 @@ pub enum IndexCommand {
         key: ObjectKey,
         version: VersionRef,
         /// The extents that were read.
-        from: Vec<Extent>,
+        old_extents: Vec<Extent>,
         /// The new extents, with the same number of bytes.
         new_extents: Vec<Extent>,
         /// The stripes that `new_extents` reference.
@@ -319,12 +319,12 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         /// The command that created the version.
-        version: CommandId,
+        version_command_id: CommandId,
     },
     UnpinVersion {
         bucket: BucketId,
         key: ObjectKey,
-        version: CommandId,
+        version_command_id: CommandId,
         /// The id of the `PinVersion` command.
         pin_command_id: CommandId,
     },
@@ -336,7 +336,7 @@ pub enum IndexCommand {
 pub struct EncryptedCopy {
     /// The [`Manifest::version`] of the data that was copied. The command fails with
     /// `PreconditionFailed` if the manifest's version has changed since.
-    pub source: CommandId,
+    pub source_manifest_version: CommandId,
     /// The wrapped data key.
     pub encryption: Encryption,
     /// The extents of the whole ciphertext, in order. No extent spans two parts of a multipart
@@ -350,7 +350,7 @@ pub struct EncryptedCopy {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DisplacedShard {
     pub stripe: StripeId,
-    pub index: ShardIndex,
+    pub shard_index: ShardIndex,
     /// The disk that the override names.
     pub disk: DiskId,
 }
@@ -443,8 +443,8 @@ pub const SLOT_MOVES_PER_FENCE_MAX: usize = 16 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SlotMove {
     pub placement_group: PlacementGroupId,
-    pub index: ShardIndex,
-    pub from: DiskId,
+    pub shard_index: ShardIndex,
+    pub source_disk: DiskId,
     pub destination_disk: DiskId,
 }
 
@@ -493,14 +493,14 @@ pub enum IndexSuccess {
     /// For `CompleteUpload`: the id of the command that created the object, and its ETag. If the
     /// upload was already completed, they are those of the first completion.
     Completed {
-        version: CommandId,
+        version_command_id: CommandId,
         etag: ETag,
     },
     /// For `PutVersion` and `ChangeAttributes`: the version id.
     Version(VersionId),
     /// For `CompleteVersionedUpload`: like `Completed`, with the version id.
     CompletedVersion {
-        version: CommandId,
+        version_command_id: CommandId,
         etag: ETag,
         /// The S3 version id.
         version_id: VersionId,
@@ -510,7 +510,7 @@ pub enum IndexSuccess {
         /// The new delete marker or the deleted version; `None` if there was neither.
         version_id: Option<VersionId>,
         /// Whether `version_id` identifies a delete marker.
-        is_marker: bool,
+        is_delete_marker: bool,
     },
     /// For a step of a replication scan.
     Scanned {
@@ -524,7 +524,7 @@ pub struct Part {
     /// The part number, from 1 to 10,000.
     pub number: u32,
     /// The command that committed the part.
-    pub version: CommandId,
+    pub command_id: CommandId,
     pub size: u64,
     /// The MD5 of the part's data.
     pub etag: ETag,
@@ -553,7 +553,7 @@ pub enum IndexQuery {
     Segments {
         bucket: BucketId,
         key: ObjectKey,
-        version: CommandId,
+        version_command_id: CommandId,
         /// A half-open byte range.
         range: (u64, u64),
     },
@@ -573,7 +573,7 @@ pub enum IndexQuery {
         bucket: BucketId,
         key: ObjectKey,
         upload: UploadId,
-        after: u32,
+        after_part_number: u32,
         limit: u32,
     },
     /// Whether this group holds no versions and no uploads of the bucket.
@@ -588,7 +588,7 @@ pub enum IndexQuery {
         bucket: BucketId,
         key: ObjectKey,
         /// The part's position in the object, starting at 1.
-        number: u32,
+        part_position: u32,
     },
     /// Like `Stripes`, but only rows with overrides.
     StripesWithOverrides { after: Option<StripeId>, limit: u32 },
@@ -608,7 +608,7 @@ pub enum IndexQuery {
     },
     /// The ids of the stripes in some placement groups.
     StripeIds {
-        groups: Vec<PlacementGroupId>,
+        placement_groups: Vec<PlacementGroupId>,
         after: Option<StripeId>,
         up_to: Option<StripeId>,
         /// Approximate maximum number of results.
@@ -623,14 +623,14 @@ pub enum IndexQuery {
         /// As in `Object`.
         range: Option<(u64, u64)>,
         /// As in `ObjectPart`.
-        part: Option<u32>,
+        part_position: Option<u32>,
     },
     /// Like `Segments`, for a version that may be noncurrent.
     VersionSegments {
         bucket: BucketId,
         key: ObjectKey,
         /// The command that created the version.
-        version: CommandId,
+        version_command_id: CommandId,
         version_id: VersionId,
         /// A half-open byte range.
         range: (u64, u64),
@@ -651,9 +651,9 @@ pub enum IndexQuery {
         bucket: BucketId,
         key: ObjectKey,
         /// The command that created the version.
-        version: CommandId,
+        version_command_id: CommandId,
         version_id: VersionId,
-        after: u32,
+        after_part_number: u32,
         limit: u32,
     },
     /// The progress of this group's lifecycle scan.

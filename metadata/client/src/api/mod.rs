@@ -43,7 +43,7 @@ pub struct Envelope<C> {
     /// The version of the config (buckets and users) under which the sender authorized the command.
     /// A metadata group that has committed a later version rejects the command with
     /// [`IndexRejection::StaleConfig`]. The sender then authorizes the request again.
-    pub config: ConfigVersion,
+    pub config_version: ConfigVersion,
     pub command: C,
 }
 

@@ -19,34 +19,34 @@ use std::cmp::Reverse;
 /// A sequence of backups to restore in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupChain {
-    earlier: Vec<Backup>,
-    newest: Backup,
+    earlier_backups: Vec<Backup>,
+    newest_backup: Backup,
 }
 
 impl From<Backup> for BackupChain {
     /// Creates a chain of one backup, which must be a full backup.
     fn from(backup: Backup) -> Self {
         Self {
-            earlier: Vec::new(),
-            newest: backup,
+            earlier_backups: Vec::new(),
+            newest_backup: backup,
         }
     }
 }
 
 impl BackupChain {
     /// Returns the last backup, which determines the restored point in time.
-    pub fn newest(&self) -> &Backup {
-        &self.newest
+    pub fn newest_backup(&self) -> &Backup {
+        &self.newest_backup
     }
 
     /// Returns the backups before the last, starting with the full one.
-    pub fn earlier(&self) -> &[Backup] {
-        &self.earlier
+    pub fn earlier_backups(&self) -> &[Backup] {
+        &self.earlier_backups
     }
 
     /// Returns all backups, starting with the full one.
     pub fn backups(&self) -> impl DoubleEndedIterator<Item = &Backup> {
-        self.earlier.iter().chain([&self.newest])
+        self.earlier_backups.iter().chain([&self.newest_backup])
     }
 }
 
@@ -89,9 +89,9 @@ impl<'a> SmallestChains<'a> {
         });
         let mut links: Vec<Option<ChainLink>> = Vec::with_capacity(backups.len());
         for backup in &backups {
-            let backup_bytes = backup.catalogue.bytes();
+            let backup_bytes = backup.catalogue.total_bytes();
             let mut best_link = backup.is_full().then_some((backup_bytes, None));
-            for (index, (base_link, base)) in links
+            for (base_position, (base_link, base)) in links
                 .iter()
                 .zip(&backups)
                 .enumerate()
@@ -103,7 +103,8 @@ impl<'a> SmallestChains<'a> {
                     })
                     && can_apply_on(backup, base)
                 {
-                    best_link = Some((base_bytes.saturating_add(backup_bytes), Some(index)));
+                    best_link =
+                        Some((base_bytes.saturating_add(backup_bytes), Some(base_position)));
                 }
             }
             links.push(best_link);
@@ -135,8 +136,8 @@ impl<'a> SmallestChains<'a> {
         }
         earlier_backups.reverse();
         Ok(BackupChain {
-            earlier: earlier_backups,
-            newest: newest_backup.clone(),
+            earlier_backups,
+            newest_backup: newest_backup.clone(),
         })
     }
 
@@ -145,7 +146,7 @@ impl<'a> SmallestChains<'a> {
         let mut oldest_ancestor = backup;
         while let Some(parent) = self
             .position_of(oldest_ancestor.parent_number)
-            .and_then(|index| self.backups.get(index))
+            .and_then(|position| self.backups.get(position))
         {
             // Stop unless the parent numbers decrease, so that the loop ends even on damaged input.
             if parent.is_full() || parent.parent_number >= oldest_ancestor.parent_number {
@@ -194,9 +195,9 @@ mod tests {
     /// Builds a backup of two metadata groups at these log indexes. For an incremental backup,
     /// `base` holds the number and log indexes of its parent.
     fn build_backup(number: u64, log_indexes: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
-        let to_snapshot = |(group, applied)| GroupSnapshot {
+        let to_snapshot = |(group, applied_index)| GroupSnapshot {
             group: MetaGroupId(group),
-            applied_index: applied,
+            applied_index,
             first_chunk_number: 1,
             chunk_count: 1,
             bytes: 10,
@@ -226,8 +227,8 @@ mod tests {
         }
     }
 
-    fn chain_numbers(backups: &[Backup], number: u64) -> Result<Vec<u64>, u64> {
-        let chain = SmallestChains::new(backups).chain_to(number)?;
+    fn chain_numbers(backups: &[Backup], backup_number: u64) -> Result<Vec<u64>, u64> {
+        let chain = SmallestChains::new(backups).chain_to(backup_number)?;
         Ok(chain
             .backups()
             .map(|backup| backup.catalogue.number)

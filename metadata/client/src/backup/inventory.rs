@@ -6,7 +6,7 @@ use tenfour_types::{Digest, DiskId, LeaseId, NodeId, ShardIndex, StripeId};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredShard {
     pub stripe: StripeId,
-    pub index: ShardIndex,
+    pub shard_index: ShardIndex,
     pub digest: Digest,
     pub disk: DiskId,
     /// Size on disk in bytes.

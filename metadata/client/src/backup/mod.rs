@@ -24,7 +24,7 @@ mod seal;
 
 pub use chain::{BackupChain, SmallestChains};
 pub use inventory::{StoredShard, UsedIds};
-pub use seal::{ChunkSealer, SealError, chunk_bytes_max, open};
+pub use seal::{ChunkSealer, SealError, chunk_bytes_max, decrypt_chunk};
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
@@ -48,7 +48,7 @@ pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
 
 /// Encodes `shape` in a chunk's stripe id. The chunk is encrypted and stored under the returned id.
 pub fn stripe_id_with_shape(base_stripe_id: StripeId, shape: Shape) -> StripeId {
-    let omitted_shards = (DATA_SHARDS - shape.data_shards()) as u64;
+    let omitted_shards = (DATA_SHARDS - shape.data_shard_count()) as u64;
     StripeId {
         counter: base_stripe_id.counter | omitted_shards << OMITTED_SHARDS_SHIFT,
         ..base_stripe_id
@@ -156,11 +156,11 @@ impl Catalogue {
                     .first_chunk_number
                     .saturating_add(snapshot.chunk_count)
         });
-        chunk_numbers.map(|number| chunk_stripe_id(self.number, number))
+        chunk_numbers.map(|chunk_number| chunk_stripe_id(self.number, chunk_number))
     }
 
     /// Returns the total size of the snapshots.
-    pub fn bytes(&self) -> u64 {
+    pub fn total_bytes(&self) -> u64 {
         self.snapshots
             .iter()
             .fold(0, |sum: u64, snapshot| sum.saturating_add(snapshot.bytes))

@@ -51,17 +51,17 @@ pub enum SealError {
 
 /// Encrypts the chunks of one backup.
 pub struct ChunkSealer {
-    cluster: ClusterId,
+    cluster_id: ClusterId,
     salt: [u8; SALT_BYTES],
     cipher: LessSafeKey,
 }
 
 impl ChunkSealer {
     /// Creates a sealer for a new backup, with a fresh key.
-    pub fn new(cluster_key: &ClusterKey, cluster: ClusterId) -> Self {
+    pub fn new(cluster_key: &ClusterKey, cluster_id: ClusterId) -> Self {
         let salt = rand::random();
         Self {
-            cluster,
+            cluster_id,
             salt,
             cipher: derive_cipher(cluster_key, &salt),
         }
@@ -79,7 +79,7 @@ impl ChunkSealer {
         sealed_chunk.extend_from_slice(&[0; 2]);
         sealed_chunk.extend_from_slice(&((plaintext.len() + TAG_BYTES) as u32).to_le_bytes());
         sealed_chunk.extend_from_slice(&self.salt);
-        let aad = associated_data(self.cluster, stripe_id, &sealed_chunk);
+        let aad = associated_data(self.cluster_id, stripe_id, &sealed_chunk);
         sealed_chunk.extend_from_slice(plaintext);
         let (_, body) = sealed_chunk.split_at_mut(HEADER_BYTES);
         let tag = self.cipher.seal_in_place_separate_tag(
@@ -93,9 +93,9 @@ impl ChunkSealer {
 }
 
 /// Decrypts the chunk that was stored under the given stripe id. Trailing padding is ignored.
-pub fn open(
+pub fn decrypt_chunk(
     cluster_key: &ClusterKey,
-    cluster: ClusterId,
+    cluster_id: ClusterId,
     stripe_id: StripeId,
     stored_chunk: &[u8],
 ) -> Result<Vec<u8>, SealError> {
@@ -109,21 +109,20 @@ pub fn open(
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_le_bytes);
     let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
-    let (Some(ciphertext_and_tag_len), Some(salt), true) = (sealed_len, salt, is_known_format)
-    else {
+    let (Some(sealed_len), Some(salt), true) = (sealed_len, salt, is_known_format) else {
         return Err(SealError::UnknownFormat);
     };
     let ciphertext_and_tag = after_header
-        .get(..ciphertext_and_tag_len as usize)
+        .get(..sealed_len as usize)
         .ok_or(SealError::AuthenticationFailed)?;
-    let (content, tag) = ciphertext_and_tag
+    let (ciphertext, tag) = ciphertext_and_tag
         .split_last_chunk::<TAG_BYTES>()
         .ok_or(SealError::AuthenticationFailed)?;
-    let mut content = content.to_vec();
+    let mut content = ciphertext.to_vec();
     derive_cipher(cluster_key, &salt)
         .open_in_place_separate_tag(
             nonce_for_stripe(stripe_id),
-            Aad::from(associated_data(cluster, stripe_id, header)),
+            Aad::from(associated_data(cluster_id, stripe_id, header)),
             tag,
             &mut content,
         )
@@ -148,8 +147,8 @@ fn nonce_for_stripe(stripe_id: StripeId) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-fn associated_data(cluster: ClusterId, stripe_id: StripeId, header: &[u8]) -> Vec<u8> {
-    [&cluster.0[..], &stripe_id.to_bytes(), header].concat()
+fn associated_data(cluster_id: ClusterId, stripe_id: StripeId, header: &[u8]) -> Vec<u8> {
+    [&cluster_id.0[..], &stripe_id.to_bytes(), header].concat()
 }
 
 #[cfg(test)]
@@ -178,13 +177,13 @@ mod tests {
             let mut stored_bytes = ChunkSealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
             let sealed_len = stored_bytes.len();
             stored_bytes.resize(sealed_len + padding, 0);
-            prop_assert_eq!(open(&key(1), CLUSTER, stripe(7), &stored_bytes), Ok(content));
-            prop_assert_eq!(open(&key(2), CLUSTER, stripe(7), &stored_bytes), Err(SealError::AuthenticationFailed));
-            prop_assert_eq!(open(&key(1), CLUSTER, stripe(8), &stored_bytes), Err(SealError::AuthenticationFailed));
-            prop_assert_eq!(open(&key(1), ClusterId([5; 16]), stripe(7), &stored_bytes), Err(SealError::AuthenticationFailed));
-            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored_bytes[..sealed_len - 1]).is_err());
+            prop_assert_eq!(decrypt_chunk(&key(1), CLUSTER, stripe(7), &stored_bytes), Ok(content));
+            prop_assert_eq!(decrypt_chunk(&key(2), CLUSTER, stripe(7), &stored_bytes), Err(SealError::AuthenticationFailed));
+            prop_assert_eq!(decrypt_chunk(&key(1), CLUSTER, stripe(8), &stored_bytes), Err(SealError::AuthenticationFailed));
+            prop_assert_eq!(decrypt_chunk(&key(1), ClusterId([5; 16]), stripe(7), &stored_bytes), Err(SealError::AuthenticationFailed));
+            prop_assert!(decrypt_chunk(&key(1), CLUSTER, stripe(7), &stored_bytes[..sealed_len - 1]).is_err());
             stored_bytes[corrupt_offset % sealed_len] ^= 1 << bit;
-            prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored_bytes).is_err());
+            prop_assert!(decrypt_chunk(&key(1), CLUSTER, stripe(7), &stored_bytes).is_err());
         }
 
         #[test]
@@ -193,7 +192,7 @@ mod tests {
                 bytes[..8].copy_from_slice(MAGIC);
                 bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
             }
-            prop_assert!(open(&key(1), CLUSTER, stripe(1), &bytes).is_err());
+            prop_assert!(decrypt_chunk(&key(1), CLUSTER, stripe(1), &bytes).is_err());
         }
     }
 

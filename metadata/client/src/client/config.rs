@@ -27,9 +27,9 @@ impl Metadata {
         if self.level() < CONFIG_ENTRIES_LEVEL {
             match self.fetch_unpaged_config(&cached_config).await? {
                 ClusterResponse::Config(config) => {
-                    let derived_cache = Arc::clone(&cached_config.latest_derived_cache);
+                    let latest_derived_cache = Arc::clone(&cached_config.latest_derived_cache);
                     return Ok(self.cache_config(Config {
-                        latest_derived_cache: derived_cache,
+                        latest_derived_cache,
                         ..Arc::unwrap_or_clone(config)
                     }));
                 }
@@ -73,7 +73,7 @@ impl Metadata {
         replace_if_newer(&self.inner.config, Arc::new(config), |config| {
             config.version
         });
-        self.inner.config_changes.send_replace(());
+        self.inner.config_change_sender.send_replace(());
         self.config()
     }
 
@@ -149,15 +149,15 @@ impl Metadata {
         &self,
         cached_config: &Config,
     ) -> Result<ClusterResponse, MetadataError> {
-        let version: ConfigVersion = cached_config.version;
+        let cached_version: ConfigVersion = cached_config.version;
         let mut query = ClusterQuery::ConfigChangesSince {
-            known_version: version,
+            known_version: cached_version,
         };
         if CLUSTER_QUERY_COUNTS.level_of(&query) > self.level()
-            || version == ConfigVersion::default()
+            || cached_version == ConfigVersion::default()
         {
             query = ClusterQuery::ConfigSince {
-                known_version: version,
+                known_version: cached_version,
             };
         }
         let response: ClusterResponse = self.cluster_query(query).await?;
@@ -168,12 +168,12 @@ impl Metadata {
             return Ok(ClusterResponse::Config(Arc::new(config)));
         }
         tracing::warn!(
-            %version,
+            version = %cached_version,
             "failed to apply an incremental update to the cached buckets and users; reloading \
              them in full"
         );
         self.cluster_query(ClusterQuery::ConfigSince {
-            known_version: version,
+            known_version: cached_version,
         })
         .await
     }

@@ -159,8 +159,7 @@ impl Metadata {
         let connections = self.open_dedicated_connections().await;
         let mut freeze_futures = Vec::new();
         for group in self.index_groups() {
-            let base_log_index =
-                base_log_indexes.map(|base_log_indexes| base_log_indexes.get(&group).copied());
+            let base_log_index = base_log_indexes.map(|indexes| indexes.get(&group).copied());
             // The group did not exist at the time of the base backup, so it cannot be exported
             // incrementally.
             if base_log_index == Some(None) {
@@ -173,8 +172,8 @@ impl Metadata {
             ));
         }
         let mut exports = Vec::new();
-        for export in join_all(freeze_futures).await {
-            match export? {
+        for freeze_result in join_all(freeze_futures).await {
+            match freeze_result? {
                 Some(export) => exports.push(export),
                 None => return Ok(None),
             }
@@ -221,21 +220,21 @@ impl Metadata {
                 .skip(first_replica_index)
                 .take(connections.len())
             {
-                match start_export(connection, group, request).await {
+                match freeze_on_replica(connection, group, request).await {
                     Ok((_, ExportStarted::CHANGE_LOG_INCOMPLETE)) => is_worth_retrying = false,
                     Ok((
                         connection,
                         ExportStarted {
                             export_id,
-                            applied_index: applied,
-                            last_fence_number: last_fence,
+                            applied_index,
+                            last_fence_number,
                         },
                     )) => {
                         return Ok(Some(GroupExport {
                             group,
-                            applied_index: applied,
+                            applied_index,
                             base_log_index,
-                            last_fence_number: last_fence,
+                            last_fence_number,
                             export_id,
                             connection,
                         }));
@@ -259,20 +258,20 @@ async fn freeze_on_leader(
 ) -> Result<GroupExport, MetadataError> {
     let mut failure_reason = "no metadata replica responded".to_owned();
     for connection in connections {
-        match start_export(connection, group, ExportRequest::Begin).await {
+        match freeze_on_replica(connection, group, ExportRequest::Begin).await {
             Ok((
                 connection,
                 ExportStarted {
                     export_id,
-                    applied_index: applied,
-                    last_fence_number: last_fence,
+                    applied_index,
+                    last_fence_number,
                 },
             )) => {
                 return Ok(GroupExport {
                     group,
-                    applied_index: applied,
+                    applied_index,
                     base_log_index: None,
-                    last_fence_number: last_fence,
+                    last_fence_number,
                     export_id,
                     connection,
                 });
@@ -302,17 +301,17 @@ enum FreezeError {
 }
 
 /// Asks one replica to freeze a group.
-async fn start_export(
-    connection: &Result<Arc<Connection>, LinkError>,
+async fn freeze_on_replica(
+    connection_result: &Result<Arc<Connection>, LinkError>,
     group: MetaGroupId,
     request: ExportRequest,
 ) -> Result<(Arc<Connection>, ExportStarted), FreezeError> {
-    let connection = connection.clone()?;
-    let response = send_request(&connection, group, request).await?;
+    let connection_result = connection_result.clone()?;
+    let response = send_request(&connection_result, group, request).await?;
     match response.kind {
         FrameKind::Success => {
             let export_started = response.decode().ok_or_else(invalid_response_error)?;
-            Ok((connection, export_started))
+            Ok((connection_result, export_started))
         }
         FrameKind::NotLeader => Err(FreezeError::NotLeader(group)),
         _ => Err(response

@@ -46,15 +46,19 @@ pub(super) async fn poll_for_changes(weak_client: Weak<ClientInner>) {
     let mut last_map_refresh = Instant::now();
     // Discover the replicas immediately, because a short-lived process may exit before its first
     // poll returns.
-    if let Some(weak_client) = weak_client.upgrade() {
-        Metadata { inner: weak_client }.discover_replicas().await;
+    if let Some(client_inner) = weak_client.upgrade() {
+        Metadata {
+            inner: client_inner,
+        }
+        .discover_replicas()
+        .await;
     }
     loop {
-        let Some(strong_shared) = weak_client.upgrade() else {
+        let Some(client_inner) = weak_client.upgrade() else {
             return;
         };
         let metadata = Metadata {
-            inner: strong_shared,
+            inner: client_inner,
         };
         let cached_versions = (
             metadata.inner.map.load().epoch,
@@ -70,11 +74,11 @@ pub(super) async fn poll_for_changes(weak_client: Weak<ClientInner>) {
             Some(replica_link) => long_poll(replica_link, cached_versions).await,
             None => None,
         };
-        let Some(strong_shared) = weak_client.upgrade() else {
+        let Some(client_inner) = weak_client.upgrade() else {
             return;
         };
         let metadata = Metadata {
-            inner: strong_shared,
+            inner: client_inner,
         };
         // Refresh the replica addresses before reading the new state, so that the addresses are at
         // least as recent as that state.
@@ -116,7 +120,7 @@ impl Metadata {
         };
         let are_deltas_supported: bool = CLUSTER_QUERY_COUNTS.level_of(&query) <= self.level();
         if !are_deltas_supported || cached_map.epoch == Epoch::default() {
-            return self.fetch_full_map(cached_map.epoch).await;
+            return self.fetch_full_map_if_newer(cached_map.epoch).await;
         }
         match self.cluster_query(query).await? {
             ClusterResponse::Map(map) => Ok(map),
@@ -130,7 +134,7 @@ impl Metadata {
                             "failed to apply an incremental update to the cached cluster map; \
                              reloading it in full"
                         );
-                        self.fetch_full_map(Epoch::default()).await
+                        self.fetch_full_map_if_newer(Epoch::default()).await
                     }
                 }
             }
@@ -138,7 +142,7 @@ impl Metadata {
         }
     }
 
-    async fn fetch_full_map(
+    async fn fetch_full_map_if_newer(
         &self,
         cached_epoch: Epoch,
     ) -> Result<Option<Arc<ClusterMap>>, MetadataError> {

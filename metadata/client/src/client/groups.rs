@@ -126,17 +126,17 @@ fn required_level_for_query(query: &IndexQuery) -> Level {
     }
 }
 
-fn group_for_key(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<MetaGroupId> {
+fn group_for_key(config: &Config, (bucket_id, key): (BucketId, &ObjectKey)) -> Option<MetaGroupId> {
     config
         .key_slot_owners
-        .get(usize::from(key_slot(bucket, key.as_str())))
+        .get(usize::from(key_slot(bucket_id, key.as_str())))
         .copied()
 }
 
 impl Metadata {
     /// Returns the metadata group of a key, according to the cached config.
-    pub fn group_of(&self, bucket: BucketId, key: &ObjectKey) -> MetaGroupId {
-        group_for_key(&self.config(), (bucket, key)).unwrap_or(MetaGroupId(1))
+    pub fn group_of(&self, bucket_id: BucketId, key: &ObjectKey) -> MetaGroupId {
+        group_for_key(&self.config(), (bucket_id, key)).unwrap_or(MetaGroupId(1))
     }
 
     /// Returns the metadata groups that hold objects, which are all except group 0.
@@ -188,7 +188,7 @@ impl Metadata {
             // The key has moved, so the old group has not applied the command, and never will.
             let config = self.refresh_config().await?;
             match command_key(&envelope.command).and_then(|key| group_for_key(&config, key)) {
-                Some(group) if group != current_group => current_group = group,
+                Some(new_group) if new_group != current_group => current_group = new_group,
                 _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
                 _ => tokio::time::sleep(SPLIT_RETRY_INTERVAL).await,
             }
@@ -245,7 +245,7 @@ impl Metadata {
             let response: VersionedIndexResponse = self
                 .inner
                 .router
-                .read(FrameKind::Query, current_group, query)
+                .send_query(FrameKind::Query, current_group, query)
                 .await?;
             let cached_split_version = config.split_history.last_split_version;
             if response.grouping_version == cached_split_version
@@ -263,7 +263,8 @@ impl Metadata {
                 // The key belongs to this group under both split versions, so the response is
                 // valid.
                 Some(key)
-                    if group_for_key(&config, key).is_none_or(|group| group == current_group) =>
+                    if group_for_key(&config, key)
+                        .is_none_or(|owning_group| owning_group == current_group) =>
                 {
                     return Ok((current_group, response));
                 }
@@ -276,7 +277,7 @@ impl Metadata {
 
     /// Sends a query to each of groups 1..n. All responses reflect the same assignment of keys to
     /// groups.
-    pub async fn query_all(
+    pub async fn query_all_groups(
         &self,
         query: &IndexQuery,
     ) -> Result<Vec<(MetaGroupId, VersionedIndexResponse)>, MetadataError> {
@@ -299,12 +300,12 @@ impl Metadata {
     async fn query_stripe_states(
         &self,
         group: MetaGroupId,
-        stripes: &[StripeId],
+        stripe_ids: &[StripeId],
     ) -> Result<VersionedIndexResponse, MetadataError> {
         let (related_groups, query) = (
             self.group_with_descendants(group),
             IndexQuery::StripeStates {
-                stripes: stripes.to_vec(),
+                stripes: stripe_ids.to_vec(),
             },
         );
         let mut merged_result: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
@@ -352,7 +353,7 @@ fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
         (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
         (
             StripeState::Referenced {
-                placement_group: group,
+                placement_group,
                 mut overrides,
             },
             StripeState::Referenced {
@@ -366,7 +367,7 @@ fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
                 .collect();
             overrides.extend(extra_overrides);
             StripeState::Referenced {
-                placement_group: group,
+                placement_group,
                 overrides,
             }
         }

@@ -66,7 +66,7 @@ async fn send_join_request(
     request: &[u8],
 ) -> Result<JoinResponse, JoinError> {
     let unreachable_error = |reason: String| JoinError::Unreachable(address.clone(), reason);
-    let io_error = |error: io::Error| unreachable_error(error.to_string());
+    let io_to_join_error = |error: io::Error| unreachable_error(error.to_string());
     let connect_future = tokio::time::timeout(
         CONNECT_TIMEOUT.scaled(),
         connect_stream(address, CONNECT_TIMEOUT.scaled()),
@@ -74,19 +74,20 @@ async fn send_join_request(
     let mut stream = connect_future
         .await
         .map_err(|_| unreachable_error("timed out connecting".to_owned()))?
-        .map_err(io_error)?;
-    configure_socket(&stream).map_err(io_error)?;
-    let local_address = stream.local_addr().map_err(io_error)?.ip();
+        .map_err(io_to_join_error)?;
+    configure_socket(&stream).map_err(io_to_join_error)?;
+    let local_address = stream.local_addr().map_err(io_to_join_error)?.ip();
     let handshake_result =
-        handshake::initiate_session(&mut stream, &token.key(), &token.encode_hello()).await;
+        handshake::initiate_session(&mut stream, &token.handshake_key(), &token.encode_hello())
+            .await;
     let session = handshake_result.map_err(|error| match error {
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
         error => unreachable_error(error.to_string()),
     })?;
-    let keys = ConnectionKeys::always_encrypted(session, &mut stream)
+    let connection_keys = ConnectionKeys::derive_unconditionally(session, &mut stream)
         .await
         .map_err(|error| unreachable_error(error.to_string()))?;
-    let (outbox, mut frame_reader) = keys.split_stream(stream);
+    let (outbox, mut frame_reader) = connection_keys.split_stream(stream);
     let write_body = |out: &mut Vec<u8>| {
         out.extend_from_slice(request);
         Ok(())
@@ -95,7 +96,7 @@ async fn send_join_request(
     outbox.schedule_flush();
     let response = tokio::select! {
         () = outbox.run_writer() => None,
-        response = frame_reader.next() => response.map_err(io_error)?,
+        response = frame_reader.next() => response.map_err(io_to_join_error)?,
     };
     let response = response.ok_or_else(|| {
         unreachable_error(

@@ -67,12 +67,12 @@ struct LeaseState {
     command_numbers: SequenceTracker,
     /// Stripe numbers form one sequence for all metadata groups. After a split, a stripe may be
     /// committed in a group other than the one named in its id.
-    stripes: SequenceTracker,
+    stripe_numbers: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
     read_numbers: SequenceTracker,
-    groups: BTreeMap<MetaGroupId, GroupState>,
+    group_states: BTreeMap<MetaGroupId, GroupState>,
     /// Whether any command, stripe or read has finished since the last watermark was published.
-    has_new_decisions: bool,
+    has_newly_finished_operations: bool,
     /// Whether any group is waiting for a watermark in order to release overwritten or deleted
     /// data.
     has_pending_releases: bool,
@@ -85,7 +85,7 @@ enum PublishReason {
     /// The group has data that it can free now, and frees one batch per watermark.
     ReleaseReady,
     /// A command, stripe or read of this lease has finished.
-    NewDecisions,
+    OperationsFinished,
     /// The group cannot free overwritten or deleted data until this lease's read floor advances.
     BlocksRelease,
     Idle,
@@ -136,20 +136,25 @@ impl GroupState {
 impl LeaseState {
     fn group_state_mut(&mut self, group: MetaGroupId) -> &mut GroupState {
         let first_read_number = self.read_numbers.peek_next();
-        self.groups.entry(group).or_insert_with(|| GroupState {
-            first_read_number,
-            ..GroupState::default()
-        })
+        self.group_states
+            .entry(group)
+            .or_insert_with(|| GroupState {
+                first_read_number,
+                ..GroupState::default()
+            })
     }
 }
 
 impl Lease {
-    pub(super) async fn acquire(metadata: &Metadata, holder: &str) -> Result<Self, MetadataError> {
+    pub(super) async fn acquire(
+        metadata: &Metadata,
+        holder_name: &str,
+    ) -> Result<Self, MetadataError> {
         let command = ClusterCommand::GrantLease {
-            holder: holder.to_owned(),
+            holder: holder_name.to_owned(),
         };
         match metadata.cluster_command(command).await? {
-            Ok(ClusterSuccess::Lease(id)) => {
+            Ok(ClusterSuccess::Lease(lease_id)) => {
                 let mut state = LeaseState::default();
                 // Register the existing groups now. A group that is registered later is assumed to
                 // come from a split, so any read that is in progress at that time may depend on its
@@ -158,7 +163,7 @@ impl Lease {
                     state.group_state_mut(group);
                 }
                 let inner = LeaseInner {
-                    id,
+                    id: lease_id,
                     metadata: metadata.clone(),
                     state: Mutex::new(state),
                 };
@@ -194,18 +199,18 @@ impl Lease {
         }
     }
 
-    /// Allocates the next stripe id, for a stripe that will hold objects of `group`.
-    pub fn allocate_stripe(&self, group: MetaGroupId) -> StripeTicket {
-        let counter = self.inner.state.lock().stripes.allocate();
+    /// Allocates the next stripe id, for a stripe that will hold objects of `meta_group`.
+    pub fn allocate_stripe(&self, meta_group: MetaGroupId) -> StripeTicket {
+        let stripe_number = self.inner.state.lock().stripe_numbers.allocate();
         let id = StripeId {
-            meta_group: group,
+            meta_group,
             lease: self.id(),
-            counter,
+            counter: stripe_number,
         };
         StripeTicket {
             id,
             lease: self.clone(),
-            state: StripeTicketState::Open,
+            state: StripeTicketState::CommitNotSent,
         }
     }
 
@@ -219,7 +224,7 @@ impl Lease {
         state.group_state_mut(group).pin(log_index);
         let read_number = state.read_numbers.allocate();
         ReadTicket {
-            number: read_number,
+            read_number,
             group,
             pinned_log_index: log_index,
             lease: self.clone(),
@@ -242,14 +247,14 @@ impl Lease {
             .lock()
             .group_state_mut(group)
             .highest_applied_index;
-        let mut ticket = self.pin_read(group, highest_applied_index);
-        let (group, response) = self
+        let mut read_ticket = self.pin_read(group, highest_applied_index);
+        let (responding_group, response) = self
             .inner
             .metadata
             .query_returning_group(group, query)
             .await?;
-        ticket.repin(group, response.applied_index);
-        Ok((response, ticket))
+        read_ticket.repin(responding_group, response.applied_index);
+        Ok((response, read_ticket))
     }
 
     /// Ends the lease. Further commits under it are rejected, and its undecided commands and
@@ -277,17 +282,17 @@ async fn publish_periodically(weak_inner: Weak<LeaseInner>) {
     let mut interval_count = 0;
     loop {
         tokio::time::sleep(PUBLISH_INTERVAL.scaled()).await;
-        let Some(weak_inner) = weak_inner.upgrade() else {
+        let Some(lease_inner) = weak_inner.upgrade() else {
             return;
         };
         interval_count += 1;
-        if let Err(error) = weak_inner
+        if let Err(error) = lease_inner
             .publish_if_due(interval_count % INTERVALS_PER_IDLE_CHECK == 0)
             .await
         {
             tracing::debug!(%error, "failed to publish the lease's watermark; will retry");
         }
-        if weak_inner.state.lock().is_ended {
+        if lease_inner.state.lock().is_ended {
             return;
         }
     }
@@ -313,29 +318,34 @@ impl LeaseInner {
         if is_idle_check_due {
             self.keep_alive().await;
         }
-        let (has_new_decisions, has_pending_releases) = {
+        let (has_newly_finished_operations, has_pending_releases) = {
             let mut state = self.state.lock();
             if state.is_ended {
                 return Ok(());
             }
             (
-                std::mem::take(&mut state.has_new_decisions),
+                std::mem::take(&mut state.has_newly_finished_operations),
                 state.has_pending_releases,
             )
         };
-        if !has_new_decisions && !has_pending_releases && !is_idle_check_due {
+        if !has_newly_finished_operations && !has_pending_releases && !is_idle_check_due {
             return Ok(());
         }
-        let result = self.publish_to_all_groups(has_new_decisions).await;
+        let result = self
+            .publish_to_all_groups(has_newly_finished_operations)
+            .await;
         let mut state = self.state.lock();
-        state.has_new_decisions |= has_new_decisions && result.is_err();
+        state.has_newly_finished_operations |= has_newly_finished_operations && result.is_err();
         state.has_pending_releases = result?;
         Ok(())
     }
 
     /// Publishes watermarks to all groups that need one. Returns whether any group still needs a
     /// watermark from this lease to free data.
-    async fn publish_to_all_groups(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
+    async fn publish_to_all_groups(
+        &self,
+        has_newly_finished_operations: bool,
+    ) -> Result<bool, MetadataError> {
         let mut has_pending_releases = false;
         for group in self.metadata.index_groups() {
             // The query also returns the group's applied index, which lets the read floor advance
@@ -349,13 +359,17 @@ impl LeaseInner {
                     published_watermark.reads_below < release.replaced_at_index
                 })
             };
-            let reason = match (has_new_decisions, is_blocking_release(), can_release) {
+            let reason = match (
+                has_newly_finished_operations,
+                is_blocking_release(),
+                can_release,
+            ) {
                 (.., true) => PublishReason::ReleaseReady,
-                (true, ..) => PublishReason::NewDecisions,
+                (true, ..) => PublishReason::OperationsFinished,
                 (_, true, _) => PublishReason::BlocksRelease,
                 _ => PublishReason::Idle,
             };
-            if let Some(watermark) = self.next_watermark(group, applied_index, reason) {
+            if let Some(watermark) = self.advance_watermark(group, applied_index, reason) {
                 match reason {
                     PublishReason::ReleaseReady => self.drain_releases(group, watermark).await?,
                     _ => drop(self.commit_watermark(group, watermark).await?),
@@ -387,7 +401,7 @@ impl LeaseInner {
             response => response?,
         };
         let pending_release = match response.response {
-            IndexResponse::PendingRelease(pending) => pending,
+            IndexResponse::PendingRelease(pending_release) => pending_release,
             _ => None,
         };
         Ok((pending_release, response.applied_index))
@@ -422,7 +436,7 @@ impl LeaseInner {
 
     /// Updates the group's read floor, and returns the resulting watermark if it is worth
     /// publishing.
-    fn next_watermark(
+    fn advance_watermark(
         &self,
         group: MetaGroupId,
         applied_index: u64,
@@ -431,7 +445,7 @@ impl LeaseInner {
         let mut state = self.state.lock();
         let (commands_below, stripes_below) = (
             state.command_numbers.lowest_undecided(),
-            state.stripes.lowest_undecided(),
+            state.stripe_numbers.lowest_undecided(),
         );
         let oldest_active_read_number = state.read_numbers.lowest_undecided();
         let group_state = state.group_state_mut(group);
@@ -454,7 +468,7 @@ impl LeaseInner {
         let floor_advance = watermark.reads_below - published_watermark.reads_below;
         let should_publish = match reason {
             PublishReason::ReleaseReady => true,
-            PublishReason::NewDecisions => watermark != published_watermark,
+            PublishReason::OperationsFinished => watermark != published_watermark,
             PublishReason::BlocksRelease => floor_advance > 0,
             PublishReason::Idle => floor_advance >= IDLE_FLOOR_ADVANCE_MIN,
         };
@@ -473,7 +487,7 @@ impl LeaseInner {
                 lease: self.id,
                 sequence,
             },
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::AdvanceWatermark {
                 lease: self.id,
                 watermark,

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Metadata {
     /// Returns the cluster's cached feature level.
     pub fn level(&self) -> Level {
-        Level(self.inner.level.load(Ordering::Relaxed))
+        Level(self.inner.feature_level.load(Ordering::Relaxed))
     }
 
     /// Fetches the cluster's feature level, and updates the cached level. The result also lists the
@@ -30,7 +30,7 @@ impl Metadata {
         {
             Ok(ClusterResponse::Level(mut status)) => {
                 self.inner
-                    .level
+                    .feature_level
                     .fetch_max(status.level.0, Ordering::Relaxed);
                 let local_max_level = Level::process_max();
                 if status.max_supported < local_max_level {
@@ -105,13 +105,13 @@ impl Metadata {
 mod tests {
     use super::*;
     use crate::api::cluster::Heartbeat;
-    use crate::client::MetadataConfig;
+    use crate::client::MetadataClientOptions;
     use tenfour_rdma::ClusterKey;
     use tenfour_types::{ClusterId, HostPort};
 
     #[tokio::test]
     async fn heartbeat_of_starting_node_is_not_sent_at_feature_level_1() {
-        let config = MetadataConfig::new(
+        let config = MetadataClientOptions::new(
             ClusterId([9; 16]),
             ClusterKey::from_bytes([7; 32]),
             Vec::<HostPort>::new(),

@@ -10,7 +10,7 @@ impl Metadata {
     /// Returns one page of the object listing, merged from all groups. The page reflects every
     /// write acknowledged before the call. Also returns the newest version of the config (buckets
     /// and users) that any group has committed.
-    pub async fn list(
+    pub async fn list_objects(
         &self,
         request: ListRequest,
     ) -> Result<(ConfigVersion, ListPage), MetadataError> {
@@ -25,26 +25,20 @@ impl Metadata {
         Ok((config_version, ListPage { entries, has_more }))
     }
 
-    /// Like `list`, but lists all object versions.
+    /// Like `list_objects`, but lists all object versions.
     pub async fn list_versions(
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), MetadataError> {
         let extract_page = |response| match response {
-            IndexResponse::Versions(page) => Some((page.entries, page.is_truncated)),
+            IndexResponse::Versions(page) => Some((page.entries, page.has_more)),
             _ => None,
         };
         let (config_version, pages) = self
             .query_page_from_each_group(&IndexQuery::Versions(request.clone()), extract_page)
             .await?;
         let (entries, has_more) = merge_pages(pages, request.limit as usize);
-        Ok((
-            config_version,
-            VersionPage {
-                entries,
-                is_truncated: has_more,
-            },
-        ))
+        Ok((config_version, VersionPage { entries, has_more }))
     }
 
     async fn query_page_from_each_group<P>(
@@ -53,8 +47,8 @@ impl Metadata {
         extract_page: impl Fn(IndexResponse) -> Option<P>,
     ) -> Result<(ConfigVersion, Vec<P>), MetadataError> {
         let (mut config_version, mut pages) = (ConfigVersion(0), Vec::new());
-        for (_, response) in self.query_all(query).await? {
-            config_version = config_version.max(response.config);
+        for (_, response) in self.query_all_groups(query).await? {
+            config_version = config_version.max(response.config_version);
             pages.push(extract_page(response.response).ok_or_else(invalid_response_error)?);
         }
         Ok((config_version, pages))
@@ -62,12 +56,12 @@ impl Metadata {
 }
 
 /// An entry of an object or version listing.
-trait Entry: PartialEq {
+trait MergeableEntry: PartialEq {
     fn sort_key(&self) -> &str;
     fn is_common_prefix(&self) -> bool;
 }
 
-impl Entry for ListEntry {
+impl MergeableEntry for ListEntry {
     fn sort_key(&self) -> &str {
         self.sort_key()
     }
@@ -76,7 +70,7 @@ impl Entry for ListEntry {
     }
 }
 
-impl Entry for VersionListEntry {
+impl MergeableEntry for VersionListEntry {
     fn sort_key(&self) -> &str {
         self.sort_key()
     }
@@ -88,7 +82,7 @@ impl Entry for VersionListEntry {
 /// Merges sorted pages and deduplicates common prefixes. In each page and in the result, the `bool`
 /// says whether more entries follow. All versions of a key come from one metadata group, so their
 /// order is preserved.
-fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
+fn merge_pages<E: MergeableEntry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // A group with a truncated page may have more entries after that page's last key. Cut the
     // merged list off at the smallest such key.
     let cutoff_key = pages
@@ -122,7 +116,7 @@ mod tests {
         (
             prefixes
                 .iter()
-                .map(|text| ListEntry::CommonPrefix((*text).to_owned()))
+                .map(|prefix| ListEntry::CommonPrefix((*prefix).to_owned()))
                 .collect(),
             has_more,
         )

@@ -4,7 +4,7 @@
 use crate::api::cluster::GroupLocations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use crate::client::{Metadata, MetadataError, invalid_response_error};
-use crate::net::{FrameKind, Members, MembersRequest};
+use crate::net::{ConfirmedMembers, FrameKind, MembersRequest};
 use std::time::{Duration, Instant};
 use tenfour_types::level::MOVABLE_METADATA_GROUPS_LEVEL;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
@@ -44,7 +44,7 @@ impl Metadata {
                 .await?;
             reply.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
-        self.add_learner(replica_id, address.into(), &[MetaGroupId(0)])
+        self.add_learner_to_groups(replica_id, address.into(), &[MetaGroupId(0)])
             .await
     }
 
@@ -66,11 +66,11 @@ impl Metadata {
         while let Some(group) = next_group {
             let members = self.wait_for_stable_members(group).await?;
             if members.contains(old_replica_id) {
-                self.add_learner(new_replica_id, address.clone(), &[group])
+                self.add_learner_to_groups(new_replica_id, address.clone(), &[group])
                     .await?;
-                let added_voter =
+                let added_voter_id =
                     Some(new_replica_id).filter(|_| members.voters.contains(&old_replica_id));
-                self.change_group_voters(group, added_voter, Some(old_replica_id))
+                self.change_group_voters(group, added_voter_id, Some(old_replica_id))
                     .await?;
             }
             next_group = self.next_group_after(group).await?;
@@ -80,7 +80,10 @@ impl Metadata {
 
     /// Waits until no membership change is in progress in a group, and returns its members. If a
     /// change was interrupted, the group's leader completes it.
-    async fn wait_for_stable_members(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
+    async fn wait_for_stable_members(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<ConfirmedMembers, MetadataError> {
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT.scaled();
         loop {
             if let Some(members) = self.confirmed_members(group).await? {
@@ -95,19 +98,19 @@ impl Metadata {
         }
     }
 
-    /// In a single membership change, promotes `added_voter` from learner to voter, and removes
-    /// `removed_replica` from the group.
+    /// In a single membership change, promotes `added_voter_id` from learner to voter, and removes
+    /// `removed_replica_id` from the group.
     async fn change_group_voters(
         &self,
         group: MetaGroupId,
-        added_voter: Option<u64>,
-        removed_replica: Option<u64>,
+        added_voter_id: Option<u64>,
+        removed_replica_id: Option<u64>,
     ) -> Result<(), MetadataError> {
         self.change_members(
             group,
             &MembersRequest::ChangeVoters {
-                added_voter,
-                removed_replica,
+                added_voter: added_voter_id,
+                removed_replica: removed_replica_id,
             },
         )
         .await
@@ -119,15 +122,15 @@ impl Metadata {
         &self,
         group: MetaGroupId,
         membership_index: u64,
-        added_voter: Option<u64>,
-        removed_replica: u64,
+        added_voter_id: Option<u64>,
+        removed_replica_id: u64,
     ) -> Result<(), MetadataError> {
         self.change_members(
             group,
             &MembersRequest::ChangeVotersIfUnchanged {
                 membership_index,
-                added_voter,
-                removed_replica,
+                added_voter: added_voter_id,
+                removed_replica: removed_replica_id,
             },
         )
         .await
@@ -140,7 +143,8 @@ impl Metadata {
         replica_id: u64,
         address: HostPort,
     ) -> Result<(), MetadataError> {
-        self.add_learner(replica_id, address, &[group]).await
+        self.add_learner_to_groups(replica_id, address, &[group])
+            .await
     }
 
     /// Returns a group's members, as confirmed by its leader, or `None` while a membership change
@@ -148,10 +152,10 @@ impl Metadata {
     pub async fn confirmed_members(
         &self,
         group: MetaGroupId,
-    ) -> Result<Option<Members>, MetadataError> {
+    ) -> Result<Option<ConfirmedMembers>, MetadataError> {
         self.inner
             .router
-            .read(FrameKind::ConfirmMembers, group, &())
+            .send_query(FrameKind::ConfirmMembers, group, &())
             .await
     }
 }

@@ -70,7 +70,7 @@ impl Metadata {
             }
         }
         // Ignore configured addresses that no longer belong to a member.
-        let member_addresses = self.inner.replicas.borrow().addresses.clone();
+        let member_addresses = self.inner.replica_set_sender.borrow().addresses.clone();
         status.unreachable_addresses.retain(|address| {
             member_addresses.is_empty()
                 || member_addresses
@@ -109,14 +109,14 @@ impl Metadata {
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.inner.router.links();
         // Any non-empty request body makes the replica append the flush waits to its status.
-        let requests = links.iter().map(|link| async move {
+        let response_futures = links.iter().map(|link| async move {
             let response: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
                 query_replica(link, FrameKind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
             response
         });
         // Deduplicate replicas that have several addresses.
         let mut unique_waits = BTreeMap::new();
-        for (status, group_waits) in join_all(requests).await.into_iter().flatten() {
+        for (status, group_waits) in join_all(response_futures).await.into_iter().flatten() {
             unique_waits.extend(
                 group_waits
                     .into_iter()
@@ -134,9 +134,9 @@ impl Metadata {
     }
 
     /// Returns the latency metrics of the replicas that respond, keyed by replica id.
-    pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
+    pub async fn replica_metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
         let links = self.inner.router.links();
-        let requests = links.iter().map(|link| async move {
+        let response_futures = links.iter().map(|link| async move {
             let response = query_replica_undecoded(
                 link,
                 FrameKind::Status,
@@ -150,7 +150,11 @@ impl Metadata {
             response.decode::<(u64, ReplicaMetrics)>()
         });
         // The map deduplicates replicas that have several addresses.
-        join_all(requests).await.into_iter().flatten().collect()
+        join_all(response_futures)
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Asks every replica for a digest of the group's tables. Returns the address, applied index
@@ -160,7 +164,7 @@ impl Metadata {
     /// to compute the digest.
     pub async fn table_digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.inner.router.links();
-        let requests = links.iter().map(|link| async move {
+        let response_futures = links.iter().map(|link| async move {
             let (applied_index, digest) = query_replica(
                 link,
                 FrameKind::Digest,
@@ -171,7 +175,11 @@ impl Metadata {
             .await?;
             Some((link.address().clone(), applied_index, digest))
         });
-        join_all(requests).await.into_iter().flatten().collect()
+        join_all(response_futures)
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Returns the id of the replica at an address, whether or not it is a member.
@@ -198,7 +206,7 @@ impl Metadata {
     ) -> Result<(), MetadataError> {
         let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next_group {
-            self.add_learner(replica_id, address.clone(), &[group])
+            self.add_learner_to_groups(replica_id, address.clone(), &[group])
                 .await?;
             next_group = self.next_group_after(group).await?;
         }
@@ -206,7 +214,7 @@ impl Metadata {
     }
 
     /// Like [`Metadata::add_replica`], but only for the given groups.
-    pub(super) async fn add_learner(
+    pub(super) async fn add_learner_to_groups(
         &self,
         replica_id: u64,
         address: HostPort,
@@ -248,8 +256,8 @@ impl Metadata {
     /// down. Idempotent.
     pub async fn change_voters(
         &self,
-        added_voter: Option<u64>,
-        removed_replica: Option<u64>,
+        added_voter_id: Option<u64>,
+        removed_replica_id: Option<u64>,
     ) -> Result<(), MetadataError> {
         let mut next_group = Some(MetaGroupId(0));
         while let Some(group) = next_group {
@@ -257,12 +265,12 @@ impl Metadata {
                 // At feature level 1, the request must list all voters. Unlisted members are
                 // removed.
                 Level::FIRST => MembersRequest::SetVoters(
-                    self.voters_after_change(group, added_voter, removed_replica)
+                    self.voters_after_change(group, added_voter_id, removed_replica_id)
                         .await?,
                 ),
                 _ => MembersRequest::ChangeVoters {
-                    added_voter,
-                    removed_replica,
+                    added_voter: added_voter_id,
+                    removed_replica: removed_replica_id,
                 },
             };
             self.change_members(group, &request).await?;
@@ -274,8 +282,8 @@ impl Metadata {
     async fn voters_after_change(
         &self,
         group: MetaGroupId,
-        added_voter: Option<u64>,
-        removed_replica: Option<u64>,
+        added_voter_id: Option<u64>,
+        removed_replica_id: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
         let unavailable_error = || {
@@ -290,8 +298,8 @@ impl Metadata {
         Ok(voters
             .iter()
             .copied()
-            .filter(|voter| Some(*voter) != removed_replica)
-            .chain(added_voter)
+            .filter(|voter| Some(*voter) != removed_replica_id)
+            .chain(added_voter_id)
             .collect())
     }
 
@@ -381,14 +389,14 @@ async fn wait_for_catch_up(
             .iter_mut()
             .filter(|group_status| is_lagging(group_status))
         {
-            if let Some(refreshed_group) = refreshed_status
+            if let Some(refreshed_group_status) = refreshed_status
                 .groups
                 .iter()
                 .find(|candidate| candidate.group == group_status.group)
             {
                 (group_status.last_log_index, group_status.applied_index) = (
-                    refreshed_group.last_log_index,
-                    refreshed_group.applied_index,
+                    refreshed_group_status.last_log_index,
+                    refreshed_group_status.applied_index,
                 );
             }
         }

@@ -58,7 +58,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Connection options of a metadata client.
 #[derive(Clone)]
-pub struct MetadataConfig {
+pub struct MetadataClientOptions {
     pub cluster: ClusterId,
     pub cluster_key: ClusterKey,
     /// Addresses of replicas. One reachable replica is enough to discover the others.
@@ -67,7 +67,7 @@ pub struct MetadataConfig {
     pub timeout: Duration,
 }
 
-impl MetadataConfig {
+impl MetadataClientOptions {
     /// Creates options with the default timeout of 10 seconds.
     pub fn new(
         cluster: ClusterId,
@@ -146,26 +146,28 @@ struct ClientInner {
     epoch_sender: watch::Sender<Epoch>,
     config: ArcSwap<Config>,
     /// Notified after `config` has been updated.
-    config_changes: watch::Sender<()>,
+    config_change_sender: watch::Sender<()>,
     config_scope: ConfigScope,
     /// Held during a full, page-by-page load of the config.
     config_load_lock: Mutex<()>,
-    replicas: watch::Sender<ReplicaSet>,
+    replica_set_sender: watch::Sender<ReplicaSet>,
     /// The cluster's cached feature level, which only increases.
-    level: AtomicU16,
+    feature_level: AtomicU16,
 }
 
 impl Metadata {
     /// Connects to the cluster, loads the cluster map and the config (buckets and users), and
     /// starts a background task that keeps both up to date.
-    pub fn connect(options: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
+    pub fn connect(
+        options: MetadataClientOptions,
+    ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Self::connect_with_scope(options, ConfigScope::Full)
     }
 
     /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `scope`
     /// selects.
     pub fn connect_with_scope(
-        options: MetadataConfig,
+        options: MetadataClientOptions,
         scope: ConfigScope,
     ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Box::pin(async move {
@@ -180,22 +182,25 @@ impl Metadata {
 
     /// Creates a handle without contacting the cluster. Its map and config stay empty until
     /// refreshed. A refresh loads only the part of the config that is needed to route requests.
-    pub fn unconnected(options: &MetadataConfig) -> Self {
+    pub fn unconnected(options: &MetadataClientOptions) -> Self {
         Self::unconnected_with_scope(options, ConfigScope::RoutingOnly)
     }
 
-    /// Like [`Self::unconnected`], but loads the part of the config that `scope` selects.
-    pub fn unconnected_with_scope(options: &MetadataConfig, scope: ConfigScope) -> Self {
+    /// Like [`Self::unconnected`], but loads the part of the config that `config_scope` selects.
+    pub fn unconnected_with_scope(
+        options: &MetadataClientOptions,
+        config_scope: ConfigScope,
+    ) -> Self {
         let inner = ClientInner {
             router: Router::new(options),
             map: ArcSwap::from_pointee(ClusterMap::default()),
             epoch_sender: watch::Sender::default(),
             config: ArcSwap::from_pointee(Config::default()),
-            config_changes: watch::Sender::default(),
-            config_scope: scope,
+            config_change_sender: watch::Sender::default(),
+            config_scope,
             config_load_lock: Mutex::default(),
-            replicas: watch::Sender::default(),
-            level: AtomicU16::new(Level::FIRST.0),
+            replica_set_sender: watch::Sender::default(),
+            feature_level: AtomicU16::new(Level::FIRST.0),
         };
         Self {
             inner: Arc::new(inner),
@@ -234,7 +239,7 @@ impl Metadata {
 
     /// Returns a receiver that is notified whenever the cached config may have changed.
     pub fn watch_config(&self) -> watch::Receiver<()> {
-        self.inner.config_changes.subscribe()
+        self.inner.config_change_sender.subscribe()
     }
 
     /// Returns the cached config.
@@ -279,14 +284,17 @@ impl Metadata {
             .await
     }
 
-    /// Sends a command to group 0. With an `id`, the command is applied at most once, however often
+    /// Sends a command to group 0. With an `command_id`, the command is applied at most once, however often
     /// it is sent.
     pub async fn cluster_command_with_id(
         &self,
-        id: Option<CommandId>,
+        command_id: Option<CommandId>,
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
-        let envelope = ClusterEnvelope { id, command };
+        let envelope = ClusterEnvelope {
+            id: command_id,
+            command,
+        };
         self.inner
             .router
             .send_command(FrameKind::ClusterCommand, MetaGroupId(0), &envelope)
@@ -309,7 +317,7 @@ impl Metadata {
     ) -> Result<ClusterResponse, MetadataError> {
         self.inner
             .router
-            .read(FrameKind::ClusterQuery, MetaGroupId(0), &query)
+            .send_query(FrameKind::ClusterQuery, MetaGroupId(0), &query)
             .await
     }
 
@@ -347,10 +355,10 @@ impl Metadata {
     }
 
     /// Acquires a lease, which is a gateway's session with the metadata service. Also ends any
-    /// earlier leases of `holder`, unless `holder` is empty. `holder` is the gateway's name, which
+    /// earlier leases of `holder_name`, unless `holder_name` is empty. `holder_name` is the gateway's name, which
     /// must be unique and stable across restarts.
-    pub async fn acquire_lease(&self, holder: &str) -> Result<Lease, MetadataError> {
-        Lease::acquire(self, holder).await
+    pub async fn acquire_lease(&self, holder_name: &str) -> Result<Lease, MetadataError> {
+        Lease::acquire(self, holder_name).await
     }
 }
 

@@ -25,7 +25,7 @@ impl Metadata {
     /// Subscribes to the newest known set of replicas. The set is empty until a replica has
     /// reported the membership.
     pub fn watch_replicas(&self) -> watch::Receiver<ReplicaSet> {
-        self.inner.replicas.subscribe()
+        self.inner.replica_set_sender.subscribe()
     }
 
     /// Asks each connected replica for the current membership. Opens no new connections.
@@ -76,7 +76,7 @@ impl Metadata {
         };
         let addresses = members
             .into_iter()
-            .filter_map(|(id, address)| Some((id, address.parse().ok()?)));
+            .filter_map(|(replica_id, address)| Some((replica_id, address.parse().ok()?)));
         let reported_replicas = ReplicaSet {
             membership_log_id,
             addresses: addresses.collect(),
@@ -87,12 +87,15 @@ impl Metadata {
         for address in reported_replicas.addresses.values() {
             self.inner.router.add_address(address);
         }
-        self.inner.replicas.send_if_modified(|current_replicas| {
-            let is_newer = current_replicas.membership_log_id < reported_replicas.membership_log_id;
-            if is_newer {
-                *current_replicas = reported_replicas;
-            }
-            is_newer
-        });
+        self.inner
+            .replica_set_sender
+            .send_if_modified(|current_replicas| {
+                let is_newer =
+                    current_replicas.membership_log_id < reported_replicas.membership_log_id;
+                if is_newer {
+                    *current_replicas = reported_replicas;
+                }
+                is_newer
+            });
     }
 }

@@ -14,11 +14,11 @@ impl Metadata {
     ) -> Result<Vec<BacklogView>, MetadataError> {
         let mut backlogs = Vec::<BacklogView>::new();
         loop {
-            let after_bucket = backlogs.last().map(|view| view.bucket);
+            let last_bucket_id = backlogs.last().map(|view| view.bucket);
             let response = self.query(
                 group,
                 IndexQuery::ReplicationBacklogs {
-                    after: after_bucket,
+                    after: last_bucket_id,
                 },
             );
             let IndexResponse::ReplicationBacklogs(page) = response.await?.response else {
@@ -48,7 +48,7 @@ impl Metadata {
         };
         let response = self.query(group, query).await?;
         match response.response {
-            IndexResponse::ReplicationTasks(page) => Ok((page, response.config)),
+            IndexResponse::ReplicationTasks(page) => Ok((page, response.config_version)),
             _ => Err(invalid_response_error()),
         }
     }
@@ -67,7 +67,7 @@ impl Metadata {
                 lease: LeaseId(0),
                 sequence: 0,
             },
-            config: config_version,
+            config_version,
             command: IndexCommand::ChangeReplicationQueue { bucket, change },
         };
         self.commit(group, envelope).await

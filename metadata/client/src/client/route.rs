@@ -7,9 +7,9 @@
 //! A *link* is a connection to one replica that reconnects on demand. A *position* is an index into
 //! the router's list of links.
 
-use crate::client::{MetadataConfig, MetadataError};
+use crate::client::{MetadataClientOptions, MetadataError};
 use crate::net::{
-    ATTEMPT_TIMEOUT, ExpectedPeer, Frame, FrameKind, Hello, Identity, Link, LinkError, Role,
+    ATTEMPT_TIMEOUT, ExpectedPeer, Frame, FrameKind, Hello, Link, LinkError, LocalIdentity, Role,
 };
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -43,7 +43,7 @@ const CONNECTED_ADDRESSES_MAX: usize = 128;
 const CACHED_LEADERS_MAX: usize = 128;
 
 pub(super) struct Router {
-    identity: Identity,
+    identity: LocalIdentity,
     timeout: Duration,
     links: RwLock<Vec<Arc<Link>>>,
     configured_address_count: usize,
@@ -69,12 +69,12 @@ enum AttemptOutcome {
 }
 
 impl Router {
-    pub(super) fn new(config: &MetadataConfig) -> Self {
-        let hello = Hello::new(config.cluster, Role::Client);
-        let identity = Identity::new(config.cluster_key.clone(), hello);
-        let links = config.replica_addresses.iter().map(|peer| {
+    pub(super) fn new(options: &MetadataClientOptions) -> Self {
+        let hello = Hello::new(options.cluster, Role::Client);
+        let identity = LocalIdentity::new(options.cluster_key.clone(), hello);
+        let links = options.replica_addresses.iter().map(|address| {
             Arc::new(Link::new(
-                peer.clone(),
+                address.clone(),
                 identity.clone(),
                 ExpectedPeer::AnyReplica,
             ))
@@ -82,7 +82,7 @@ impl Router {
         let links: Vec<_> = links.collect();
         Self {
             identity,
-            timeout: config.timeout.scaled(),
+            timeout: options.timeout.scaled(),
             configured_address_count: links.len(),
             links: RwLock::new(links),
             learned_addresses_max: AtomicUsize::new(LEARNED_ADDRESSES_MAX),
@@ -111,7 +111,7 @@ impl Router {
     }
 
     /// Retries a read until it succeeds or is rejected, or the timeout expires.
-    pub(super) async fn read<T: DeserializeOwned>(
+    pub(super) async fn send_query<T: DeserializeOwned>(
         &self,
         kind: FrameKind,
         group: MetaGroupId,
@@ -192,11 +192,11 @@ impl Router {
                         error
                     });
                 }
-                Ok(AttemptOutcome::TryAnotherReplica(leader_hint, message)) => {
+                Ok(AttemptOutcome::TryAnotherReplica(leader_hint, reason)) => {
                     failed_positions.push(position);
-                    failure_reason = message;
-                    if let Some(leader_position) =
-                        leader_hint.filter(|leader| !failed_positions.contains(leader))
+                    failure_reason = reason;
+                    if let Some(leader_position) = leader_hint
+                        .filter(|hinted_position| !failed_positions.contains(hinted_position))
                     {
                         position = leader_position;
                         continue;
@@ -206,10 +206,10 @@ impl Router {
                     failed_positions.push(position);
                     may_have_been_received = true;
                 }
-                Ok(AttemptOutcome::WrongPeer(message)) => {
+                Ok(AttemptOutcome::WrongPeer(reason)) => {
                     failed_positions.push(position);
                     wrong_peer_count += 1;
-                    failure_reason = message;
+                    failure_reason = reason;
                 }
             }
             attempt_count += 1;
@@ -277,9 +277,10 @@ impl Router {
         Ok(match frame.kind {
             FrameKind::Success => AttemptOutcome::Response(frame),
             FrameKind::NotLeader => {
-                let leader: Option<(u64, String)> = frame.decode().flatten();
-                let leader_position =
-                    leader.and_then(|(id, address)| self.find_or_add_replica(id, &address));
+                let leader_id_and_address: Option<(u64, String)> = frame.decode().flatten();
+                let leader_position = leader_id_and_address.and_then(|(replica_id, address)| {
+                    self.find_or_add_replica(replica_id, &address)
+                });
                 AttemptOutcome::TryAnotherReplica(
                     leader_position,
                     "the metadata group has no leader".to_owned(),
@@ -296,11 +297,11 @@ impl Router {
 
     /// Returns the position in `links` of the connected replica with this id. If there is none,
     /// adds `address` and returns its position.
-    fn find_or_add_replica(&self, id: u64, address: &str) -> Option<usize> {
+    fn find_or_add_replica(&self, replica_id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
         let position_by_id = links.iter().position(|link| {
             link.current_connection()
-                .is_some_and(|connection| connection.replica_id == id)
+                .is_some_and(|connection| connection.replica_id == replica_id)
         });
         if position_by_id.is_some() {
             return position_by_id;
@@ -343,18 +344,25 @@ impl Router {
             links.push(new_link);
             return links.len() - 1;
         }
-        let oldest_position = self.eviction_cursor.load(Ordering::Relaxed) % learned_count;
-        let mut positions_by_age = (oldest_position..oldest_position + learned_count)
-            .map(|position| position % learned_count);
-        let position = positions_by_age
-            .find(|position| learned_links.get(*position).is_some_and(is_disconnected))
-            .unwrap_or(oldest_position);
-        if let Some(link) = learned_links.get_mut(position) {
+        let oldest_learned_index = self.eviction_cursor.load(Ordering::Relaxed) % learned_count;
+        let mut learned_indexes_by_age = (oldest_learned_index
+            ..oldest_learned_index + learned_count)
+            .map(|learned_index| learned_index % learned_count);
+        let evicted_learned_index = learned_indexes_by_age
+            .find(|learned_index| {
+                learned_links
+                    .get(*learned_index)
+                    .is_some_and(is_disconnected)
+            })
+            .unwrap_or(oldest_learned_index);
+        if let Some(link) = learned_links.get_mut(evicted_learned_index) {
             *link = new_link;
         }
-        self.eviction_cursor
-            .store((position + 1) % learned_count, Ordering::Relaxed);
-        self.configured_address_count + position
+        self.eviction_cursor.store(
+            (evicted_learned_index + 1) % learned_count,
+            Ordering::Relaxed,
+        );
+        self.configured_address_count + evicted_learned_index
     }
 
     /// Creates a separate link to the replica at `address`, without adding it to `links`.
@@ -444,7 +452,7 @@ mod tests {
                 while let Ok(Some(frame)) = frames.next().await {
                     let Some(kind) = response_kind else { break };
                     outbox.enqueue(|out| {
-                        Frame::write(out, frame.request_id, kind, frame.group, &"no")
+                        Frame::write(out, frame.request_id, kind, frame.group_id, &"no")
                     });
                     outbox.try_flush();
                 }
@@ -479,14 +487,14 @@ mod tests {
 
     #[tokio::test]
     async fn heartbeat_fails_over_from_unresponsive_leader() {
-        let peers = vec![
+        let replica_addresses = vec![
             spawn_silent_replica().await,
             spawn_mock_replica(2, Some(FrameKind::Success)).await,
         ];
-        let router = Router::new(&MetadataConfig::new(
+        let router = Router::new(&MetadataClientOptions::new(
             CLUSTER,
             ClusterKey::from_bytes([7; 32]),
-            peers,
+            replica_addresses,
         ));
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         let timeout = crate::client::HEARTBEAT_TIMEOUT;
@@ -511,14 +519,14 @@ mod tests {
         response_kinds: [Option<FrameKind>; 2],
         timeout_error: MetadataError,
     ) -> MetadataError {
-        let peers = vec![
+        let replica_addresses = vec![
             spawn_mock_replica(1, response_kinds[0]).await,
             spawn_mock_replica(2, response_kinds[1]).await,
         ];
-        let router = Router::new(&MetadataConfig::new(
+        let router = Router::new(&MetadataClientOptions::new(
             CLUSTER,
             ClusterKey::from_bytes([7; 32]),
-            peers,
+            replica_addresses,
         ));
         let timeout = Duration::from_secs(5);
         router
@@ -569,16 +577,16 @@ mod tests {
     #[tokio::test]
     async fn address_eviction_keeps_newest_and_connected_replicas() {
         let configured_address = spawn_mock_replica(1, Some(FrameKind::Success)).await;
-        let config = MetadataConfig::new(
+        let options = MetadataClientOptions::new(
             CLUSTER,
             ClusterKey::from_bytes([7; 32]),
             vec![configured_address],
         );
-        let router = Router::new(&config);
-        let retained_address =
+        let router = Router::new(&options);
+        let connected_address =
             HostPort::from(spawn_mock_replica(2, Some(FrameKind::Success)).await);
         let connection = router
-            .link_at(router.add_address(&retained_address))
+            .link_at(router.add_address(&connected_address))
             .get_or_connect()
             .await
             .unwrap();
@@ -590,7 +598,7 @@ mod tests {
             );
             assert_eq!(
                 router
-                    .link_at(router.add_address(&retained_address))
+                    .link_at(router.add_address(&connected_address))
                     .current_connection()
                     .unwrap()
                     .replica_id,

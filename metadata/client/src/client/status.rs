@@ -51,7 +51,7 @@ impl MetadataStatus {
 
     /// Returns the replica id of the group's leader, if the leader responded. A deposed leader that
     /// still reports itself as leader does not count.
-    pub fn leader(&self, group: MetaGroupId) -> Option<u64> {
+    pub fn leader_id(&self, group: MetaGroupId) -> Option<u64> {
         self.most_authoritative_status(group)
             .filter(|(replica_id, group_status)| group_status.leader_id == Some(*replica_id))
             .map(|(replica_id, _)| replica_id)
@@ -77,7 +77,7 @@ impl MetadataStatus {
     ) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
         let groups_with_leader = self
             .group_statuses()
-            .filter(|group_status| self.leader(group_status.group).is_some());
+            .filter(|group_status| self.leader_id(group_status.group).is_some());
         groups_with_leader
             .map(|group_status| {
                 (
@@ -136,7 +136,7 @@ impl MetadataStatus {
     pub fn count_current_and_lagging_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
         // Without a leader, replicas do not learn the commit index, so small differences between
         // their applied indexes do not indicate lag.
-        let required_index = if self.leader(leader_status.group).is_some() {
+        let required_index = if self.leader_id(leader_status.group).is_some() {
             leader_status.applied_index
         } else {
             0
@@ -174,10 +174,10 @@ mod tests {
 
     #[test]
     fn leader_is_deposed_by_a_newer_leader_but_not_by_a_candidate() {
-        let replica_entry = |replica_id: u64, leader: Option<u64>, term: u64| {
+        let replica_entry = |replica_id: u64, leader_id: Option<u64>, term: u64| {
             let groups = vec![GroupStatus {
                 group: MetaGroupId(1),
-                leader_id: leader,
+                leader_id,
                 term,
                 voters: vec![1, 2, 3],
                 learners: Vec::new(),
@@ -198,7 +198,7 @@ mod tests {
                 ],
                 unreachable_addresses: Vec::new(),
             };
-            assert_eq!(status.leader(MetaGroupId(1)), expected_leader);
+            assert_eq!(status.leader_id(MetaGroupId(1)), expected_leader);
         }
     }
 
@@ -214,7 +214,7 @@ mod tests {
             applied_index,
             purged_index: 0,
         };
-        let status_with_indexes = |applied_indexes: [u64; 3]| {
+        let status_with_applied_indexes = |applied_indexes: [u64; 3]| {
             let make_replica_entry = |(applied_index, replica_id)| {
                 (
                     ([127, 0, 0, 1], 1).into(),
@@ -233,7 +233,7 @@ mod tests {
                 unreachable_addresses: Vec::new(),
             }
         };
-        let caught_up_status = status_with_indexes([90_000, 90_002, 90_000]);
+        let caught_up_status = status_with_applied_indexes([90_000, 90_002, 90_000]);
         assert_eq!(
             (
                 caught_up_status.count_current_and_lagging_voters(&group_status(90_000)),
@@ -241,7 +241,7 @@ mod tests {
             ),
             ((3, 0), Some(1))
         );
-        let lagging_status = status_with_indexes([90_000, 90_000, 89_999]);
+        let lagging_status = status_with_applied_indexes([90_000, 90_000, 89_999]);
         assert_eq!(
             (
                 lagging_status.count_current_and_lagging_voters(&group_status(90_000)),
@@ -253,7 +253,7 @@ mod tests {
             purged_index: 89_500,
             ..group_status(90_000)
         };
-        let mut leaderless_status = status_with_indexes([90_000, 89_000, 89_999]);
+        let mut leaderless_status = status_with_applied_indexes([90_000, 89_000, 89_999]);
         leaderless_status
             .replicas
             .iter_mut()
@@ -267,8 +267,8 @@ mod tests {
             (2, 1),
             "a replica that needs a snapshot should count as lagging"
         );
-        let mut lost_store_status = status_with_indexes([9, 9, 9]);
-        let (_, third_replica) = lost_store_status.replicas.last_mut().unwrap();
+        let mut lost_database_status = status_with_applied_indexes([9, 9, 9]);
+        let (_, third_replica) = lost_database_status.replicas.last_mut().unwrap();
         third_replica.groups = vec![GroupStatus {
             term: 0,
             voters: Vec::new(),
@@ -276,8 +276,8 @@ mod tests {
         }];
         assert_eq!(
             (
-                lost_store_status.count_current_and_lagging_voters(&group_status(9)),
-                lost_store_status.tolerated_failures()
+                lost_database_status.count_current_and_lagging_voters(&group_status(9)),
+                lost_database_status.tolerated_failures()
             ),
             ((2, 0), Some(0)),
             "a replica that lost its database should not count as a voter"

@@ -27,27 +27,27 @@ const TAG_START: u8 = 1;
 const TAG_ITEM: u8 = 2;
 const TAG_END: u8 = 3;
 const TAG_CLEAR: u8 = 4;
-const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
+const BATCH_END_MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
 /// Maximum plausible length of a stored value; far above the size of any real row.
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
 /// Truncates the database's newest journal after its last intact batch. Returns the number of bytes
 /// removed, including trailing zeros.
 pub fn truncate_torn_tail(database_dir: &Path) -> io::Result<u64> {
-    let Some(path) = newest_journal(database_dir)? else {
+    let Some(path) = newest_journal_path(database_dir)? else {
         return Ok(0);
     };
-    let intact_len = intact_prefix_bytes(BufReader::new(File::open(&path)?))?;
+    let intact_bytes = intact_prefix_bytes(BufReader::new(File::open(&path)?))?;
     let file = OpenOptions::new().write(true).open(&path)?;
-    let torn_bytes = file.metadata()?.len().saturating_sub(intact_len);
+    let torn_bytes = file.metadata()?.len().saturating_sub(intact_bytes);
     if torn_bytes > 0 {
-        file.set_len(intact_len)?;
+        file.set_len(intact_bytes)?;
         file.sync_all()?;
     }
     Ok(torn_bytes)
 }
 
-fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
+fn newest_journal_path(database_dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest_number_and_path = None;
     for entry in fs::read_dir(database_dir)? {
         let path = entry?.path();
@@ -55,7 +55,7 @@ fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
             .file_name()
             .and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse::<u64>().ok());
         newest_number_and_path =
-            newest_number_and_path.max(journal_number.map(|journal_number| (journal_number, path)));
+            newest_number_and_path.max(journal_number.map(|number| (number, path)));
     }
     Ok(newest_number_and_path.map(|(_, path)| path))
 }
@@ -63,11 +63,11 @@ fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
 /// Returns the sequence number that follows the newest journal's last intact batch. If the
 /// journal's first batch is damaged, returns that batch's sequence number. Returns `None` if there
 /// is no journal, or if it has no readable batch header.
-pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
-    let Some(path) = newest_journal(database_dir)? else {
+pub fn first_missing_sequence_number(database_dir: &Path) -> io::Result<Option<u64>> {
+    let Some(path) = newest_journal_path(database_dir)? else {
         return Ok(None);
     };
-    let (mut reader, mut next_sequence) = (
+    let (mut reader, mut next_sequence_number) = (
         CountingReader {
             input: BufReader::new(File::open(&path)?),
             offset: 0,
@@ -75,10 +75,12 @@ pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
         None,
     );
     loop {
-        let mut batch_sequence = None;
-        match read_batch(&mut reader, &mut batch_sequence)? {
-            Some(()) => next_sequence = batch_sequence.map(|number| number.saturating_add(1)),
-            None => return Ok(next_sequence.or(batch_sequence)),
+        let mut batch_sequence_number = None;
+        match read_batch(&mut reader, &mut batch_sequence_number)? {
+            Some(()) => {
+                next_sequence_number = batch_sequence_number.map(|number| number.saturating_add(1));
+            }
+            None => return Ok(next_sequence_number.or(batch_sequence_number)),
         }
     }
 }
@@ -86,11 +88,11 @@ pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
 /// Returns the offset of the first batch that is not intact.
 pub fn intact_prefix_bytes(input: impl Read) -> io::Result<u64> {
     let mut reader = CountingReader { input, offset: 0 };
-    let mut intact_len = 0;
+    let mut intact_bytes = 0;
     while let Some(()) = read_batch(&mut reader, &mut None)? {
-        intact_len = reader.offset;
+        intact_bytes = reader.offset;
     }
-    Ok(intact_len)
+    Ok(intact_bytes)
 }
 
 /// Reads one batch. Returns `None` if it is not intact. Stores the batch's sequence number in
@@ -119,7 +121,7 @@ fn read_batch(
     else {
         return Ok(None);
     };
-    let is_intact = u64::from_le_bytes(checksum) == hasher.digest() && magic == MAGIC;
+    let is_intact = u64::from_le_bytes(checksum) == hasher.digest() && magic == BATCH_END_MAGIC;
     Ok(is_intact.then_some(()))
 }
 

@@ -33,7 +33,7 @@ const TABLE_OF_CONTENTS_BYTES_MAX: u64 = 1 << 20;
 /// fjall removes them. Blocking.
 pub fn check_tables(database_dir: &Path) -> io::Result<()> {
     for keyspace_dir in list_dir(&database_dir.join("keyspaces"))? {
-        let table_ids = check_table_list(&keyspace_dir)?;
+        let table_ids = read_verified_table_list(&keyspace_dir)?;
         let is_listed = |table_path: &&PathBuf| {
             let table_id = table_path
                 .file_name()
@@ -58,7 +58,7 @@ fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Verifies a keyspace's table list, and returns the table ids in it.
-fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
+fn read_verified_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
     let current_file_bytes = match fs::read(keyspace_dir.join("current")) {
         // There is no `current` file if the keyspace was still being created.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),

@@ -19,7 +19,7 @@ const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
 /// Number of zero bytes that `decode_extensible` appends to a body, to replace trailing fields that
 /// an older release does not send. The omitted fields must fit in this many bytes.
-const EXTENSION_BYTES_MAX: usize = 256;
+const MISSING_FIELDS_BYTES_MAX: usize = 256;
 /// Initial size of the read buffer, and the minimum free space reserved before each read.
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
@@ -124,7 +124,7 @@ impl FrameKind {
 pub struct Frame {
     pub request_id: u64,
     pub kind: FrameKind,
-    pub group: u16,
+    pub group_id: u16,
     pub body: Bytes,
 }
 
@@ -134,10 +134,10 @@ impl Frame {
         out: &mut Vec<u8>,
         request_id: u64,
         kind: FrameKind,
-        group: u16,
+        group_id: u16,
         value: &T,
     ) -> io::Result<()> {
-        Self::write_with(out, request_id, kind, group, postcard_encoder(value))
+        Self::write_with(out, request_id, kind, group_id, postcard_encoder(value))
     }
 
     /// Like `write`, but writes a `Success` response of up to `RESPONSE_BYTES_MAX` bytes. Use it
@@ -146,13 +146,13 @@ impl Frame {
     pub fn write_large_response<T: Serialize>(
         out: &mut Vec<u8>,
         request_id: u64,
-        group: u16,
+        group_id: u16,
         value: &T,
     ) -> io::Result<()> {
         Self::write_with_limit(
             RESPONSE_BYTES_MAX,
             out,
-            (request_id, FrameKind::Success, group),
+            (request_id, FrameKind::Success, group_id),
             postcard_encoder(value),
         )
     }
@@ -162,13 +162,13 @@ impl Frame {
         out: &mut Vec<u8>,
         request_id: u64,
         kind: FrameKind,
-        group: u16,
+        group_id: u16,
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         Self::write_with_limit(
             MESSAGE_BYTES_MAX,
             out,
-            (request_id, kind, group),
+            (request_id, kind, group_id),
             write_body,
         )
     }
@@ -176,14 +176,14 @@ impl Frame {
     fn write_with_limit(
         max_bytes: usize,
         out: &mut Vec<u8>,
-        (request_id, kind, group): (u64, FrameKind, u16),
+        (request_id, kind, group_id): (u64, FrameKind, u16),
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         let frame_start = out.len();
         out.extend_from_slice(&[0; LENGTH_BYTES]);
         out.extend_from_slice(&request_id.to_le_bytes());
         out.push(kind as u8);
-        out.extend_from_slice(&group.to_le_bytes());
+        out.extend_from_slice(&group_id.to_le_bytes());
         let result = write_body(out).and_then(|()| {
             let frame_len = out.len() - frame_start - LENGTH_BYTES;
             u32::try_from(frame_len)
@@ -221,7 +221,7 @@ impl Frame {
             .map(|(value, _)| value);
         decoded_value.or_else(|| {
             let mut padded_body = self.body.to_vec();
-            padded_body.resize(padded_body.len() + EXTENSION_BYTES_MAX, 0);
+            padded_body.resize(padded_body.len() + MISSING_FIELDS_BYTES_MAX, 0);
             postcard::take_from_bytes(&padded_body)
                 .ok()
                 .map(|(value, _)| value)
@@ -340,12 +340,12 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     }
     let mut frame_bytes = buffer.split_to(LENGTH_BYTES + frame_len).freeze();
     frame_bytes.advance(LENGTH_BYTES);
-    let (request_id, kind_byte, group) = (
+    let (request_id, kind_byte, group_id) = (
         frame_bytes.get_u64_le(),
         frame_bytes.get_u8(),
         frame_bytes.get_u16_le(),
     );
-    let kind_byte = FrameKind::from_byte(kind_byte).ok_or_else(|| {
+    let kind = FrameKind::from_byte(kind_byte).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
             "received a metadata message of an unknown kind",
@@ -353,8 +353,8 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     })?;
     Ok(Some(Frame {
         request_id,
-        kind: kind_byte,
-        group,
+        kind,
+        group_id,
         body: frame_bytes,
     }))
 }
@@ -403,7 +403,7 @@ mod tests {
             }
             buffer.extend_from_slice(&bytes[split_offset..]);
             let frame = take_frame(&mut buffer, MESSAGE_BYTES_MAX).unwrap().unwrap();
-            prop_assert_eq!((frame.request_id, frame.kind, frame.group, frame.body.as_ref()), (id, FrameKind::Commit, group, &body[..]));
+            prop_assert_eq!((frame.request_id, frame.kind, frame.group_id, frame.body.as_ref()), (id, FrameKind::Commit, group, &body[..]));
             prop_assert!(buffer.is_empty());
         }
 

@@ -39,7 +39,7 @@ pub enum HelloError {
     #[error("failed to decode the peer's handshake message")]
     Malformed,
     #[error("the peer uses protocol version {peer}, but this process uses version {local}")]
-    Protocol {
+    ProtocolMismatch {
         /// The peer's version.
         peer: u16,
         /// This process's version.
@@ -56,19 +56,20 @@ pub enum HelloError {
 
 impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
-        let (max_feature_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
+        let (max_feature_level, encryption_offer) =
+            (Level::process_max(), EncryptionOffer::PlainText);
         Self {
             protocol_version: PROTOCOL_VERSION,
             cluster,
             role,
             max_feature_level,
-            encryption,
+            encryption: encryption_offer,
         }
     }
 
-    pub fn with_encryption(&self, encryption: EncryptionOffer) -> Self {
+    pub fn with_encryption_offer(&self, encryption_offer: EncryptionOffer) -> Self {
         Self {
-            encryption,
+            encryption: encryption_offer,
             ..self.clone()
         }
     }
@@ -87,14 +88,15 @@ impl Hello {
     pub fn decode_and_check_peer(&self, encoded_hello: &[u8]) -> Result<Self, HelloError> {
         let (mut peer_hello, rest): (Self, _) =
             postcard::take_from_bytes(encoded_hello).map_err(|_| HelloError::Malformed)?;
-        let (max_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let encryption = rest
+        let (max_feature_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let encryption_offer = rest
             .first()
             .copied()
             .map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
-        (peer_hello.max_feature_level, peer_hello.encryption) = (max_level, encryption);
+        (peer_hello.max_feature_level, peer_hello.encryption) =
+            (max_feature_level, encryption_offer);
         if peer_hello.protocol_version != self.protocol_version {
-            return Err(HelloError::Protocol {
+            return Err(HelloError::ProtocolMismatch {
                 peer: peer_hello.protocol_version,
                 local: self.protocol_version,
             });
@@ -127,15 +129,20 @@ mod tests {
             EncryptionOffer::Supported,
             EncryptionOffer::Preferred,
         ] {
-            let sent_hello = local_hello.with_encryption(offer);
+            let sent_hello = local_hello.with_encryption_offer(offer);
             assert_eq!(
                 local_hello.decode_and_check_peer(&sent_hello.to_bytes()),
                 Ok(sent_hello.clone())
             );
-            let (old_release_hello, level) = decode_as_old_release(&sent_hello.to_bytes())
-                .expect("the hello message should encode and decode");
+            let (old_release_hello, max_feature_level) =
+                decode_as_old_release(&sent_hello.to_bytes())
+                    .expect("the hello message should encode and decode");
             assert_eq!(
-                (old_release_hello.cluster, old_release_hello.role, level),
+                (
+                    old_release_hello.cluster,
+                    old_release_hello.role,
+                    max_feature_level
+                ),
                 (
                     local_hello.cluster,
                     local_hello.role,

@@ -15,7 +15,7 @@ pub struct ConnectionKeys(Option<(Sealer, Opener)>);
 pub enum EncryptionSetupError {
     /// One end requires encryption, and the other does not offer it.
     #[error(transparent)]
-    Mismatch(#[from] PlainTextRejected),
+    OfferMismatch(#[from] PlainTextRejected),
     /// The key exchange failed.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
@@ -38,13 +38,13 @@ impl ConnectionKeys {
         peer_hello: &Hello,
     ) -> Result<Self, EncryptionSetupError> {
         match local_hello.encryption.negotiate(peer_hello.encryption)? {
-            true => Self::always_encrypted(session, stream).await,
+            true => Self::derive_unconditionally(session, stream).await,
             false => Ok(Self(None)),
         }
     }
 
     /// Derives keys regardless of the process's encryption setting.
-    pub async fn always_encrypted(
+    pub async fn derive_unconditionally(
         session: Session,
         stream: &mut TcpStream,
     ) -> Result<Self, EncryptionSetupError> {
@@ -90,7 +90,8 @@ mod tests {
         );
         let hellos = [(&client, initiator_setting), (&server, acceptor_setting)].map(
             |(stream, encryption)| {
-                hello.with_encryption(EncryptionOffer::for_stream(stream, encryption).unwrap())
+                hello
+                    .with_encryption_offer(EncryptionOffer::for_stream(stream, encryption).unwrap())
             },
         );
         let encoded_hellos = hellos.each_ref().map(Hello::to_bytes);

@@ -52,7 +52,9 @@ pub enum LinkError {
     )]
     TooLargeOrTooManyInFlight,
     /// Possibly sent: the connection broke, or the request timed out, before the response arrived.
-    #[error("the request timed out or the connection was lost before the metadata replica responded")]
+    #[error(
+        "the request timed out or the connection was lost before the metadata replica responded"
+    )]
     ConnectionLost,
 }
 
@@ -76,19 +78,19 @@ impl LinkError {
 
 /// The identity that this process presents on every connection.
 #[derive(Clone)]
-pub struct Identity {
-    pub key: ClusterKey,
+pub struct LocalIdentity {
+    pub cluster_key: ClusterKey,
     pub hello: Hello,
-    pub encryption: WireEncryption,
+    pub encryption_setting: WireEncryption,
 }
 
-impl Identity {
+impl LocalIdentity {
     /// Creates an identity with the process-wide wire encryption setting.
     pub fn new(cluster_key: ClusterKey, hello: Hello) -> Self {
         Self {
-            key: cluster_key,
+            cluster_key,
             hello,
-            encryption: WireEncryption::of_process(),
+            encryption_setting: WireEncryption::of_process(),
         }
     }
 }
@@ -105,7 +107,7 @@ pub enum ExpectedPeer {
 /// A client for one replica address. It connects on demand, and reconnects after a failure.
 pub struct Link {
     address: HostPort,
-    identity: Identity,
+    identity: LocalIdentity,
     expected_peer: ExpectedPeer,
     cached_connection: Mutex<Option<Arc<Connection>>>,
     /// The lock is held while connecting, so that only one caller connects at a time.
@@ -151,7 +153,7 @@ impl ConnectFailures {
 impl Link {
     pub fn new(
         address: impl Into<HostPort>,
-        identity: Identity,
+        identity: LocalIdentity,
         expected_peer: ExpectedPeer,
     ) -> Self {
         Self {
@@ -205,7 +207,7 @@ impl Link {
     /// Opens a connection for this caller alone, so that it is not closed when other callers
     /// abandon their requests. The connection closes when it is dropped.
     pub async fn open_dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
-        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect())
+        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect_and_handshake())
             .await
             .unwrap_or_else(|_| {
                 Err(LinkError::Unreachable(
@@ -215,7 +217,7 @@ impl Link {
             })
     }
 
-    async fn connect(&self) -> Result<Arc<Connection>, LinkError> {
+    async fn connect_and_handshake(&self) -> Result<Arc<Connection>, LinkError> {
         let unreachable_error =
             |error: io::Error| LinkError::Unreachable(self.address.clone(), error.to_string());
         let wrong_peer_error = |reason: String| LinkError::WrongPeer(self.address.clone(), reason);
@@ -223,16 +225,16 @@ impl Link {
             .await
             .map_err(unreachable_error)?;
         configure_socket(&stream).map_err(unreachable_error)?;
-        let Identity {
-            key,
+        let LocalIdentity {
+            cluster_key,
             hello,
-            encryption,
+            encryption_setting,
         } = &self.identity;
-        let local_hello = hello.with_encryption(
-            EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable_error)?,
+        let local_hello = hello.with_encryption_offer(
+            EncryptionOffer::for_stream(&stream, *encryption_setting).map_err(unreachable_error)?,
         );
         let handshake_result =
-            handshake::initiate_session(&mut stream, key, &local_hello.to_bytes()).await;
+            handshake::initiate_session(&mut stream, cluster_key, &local_hello.to_bytes()).await;
         let session = handshake_result.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
             false => wrong_peer_error(error.to_string()),
@@ -296,7 +298,7 @@ pub struct Connection {
 struct RequestTracker {
     /// Requests that await a response, by id. `None` once the connection is closed.
     response_senders: Mutex<Option<HashMap<u64, ResponseSender>>>,
-    next_id: AtomicU64,
+    next_request_id: AtomicU64,
     opened_at: Instant,
     /// Time of the last received frame, in milliseconds since `opened_at`.
     last_received_ms: AtomicU64,
@@ -316,7 +318,7 @@ impl Connection {
         let outbox = Arc::new(outbox);
         let tracker = Arc::new(RequestTracker {
             response_senders: Mutex::new(Some(HashMap::new())),
-            next_id: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
             opened_at: Instant::now(),
             last_received_ms: AtomicU64::new(0),
             abandoned_request_count: AtomicU64::new(0),
@@ -363,28 +365,30 @@ impl Connection {
     pub fn request(
         &self,
         kind: FrameKind,
-        group: u16,
+        group_id: u16,
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<PendingRequest, LinkError> {
         if self.tracker.is_peer_unresponsive() {
             self.close();
             return Err(LinkError::ConnectionLost);
         }
-        let id = self.tracker.next_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, receiver) = oneshot::channel();
+        let request_id = self.tracker.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, response_receiver) = oneshot::channel();
         match self.tracker.response_senders.lock().as_mut() {
-            Some(pending) if pending.len() < PENDING_REQUESTS_MAX => pending.insert(id, sender),
+            Some(response_senders) if response_senders.len() < PENDING_REQUESTS_MAX => {
+                response_senders.insert(request_id, sender)
+            }
             Some(_) => return Err(LinkError::TooLargeOrTooManyInFlight),
             None => return Err(LinkError::ConnectionLost),
         };
         let request = PendingRequest {
-            id,
-            receiver,
+            request_id,
+            response_receiver,
             tracker: Arc::clone(&self.tracker),
         };
         if !self
             .outbox
-            .enqueue(|out| Frame::write_with(out, id, kind, group, write_body))
+            .enqueue(|out| Frame::write_with(out, request_id, kind, group_id, write_body))
         {
             // The outbox may close just before the connection is marked closed. Report that as a
             // lost connection, not as an oversized request.
@@ -403,11 +407,11 @@ impl Connection {
         &self,
         timeout: Duration,
         kind: FrameKind,
-        group: u16,
+        group_id: u16,
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<Frame, LinkError> {
-        let request = self.request(kind, group, write_body)?;
-        tokio::time::timeout(timeout, request.response())
+        let request = self.request(kind, group_id, write_body)?;
+        tokio::time::timeout(timeout, request.wait_for_response())
             .await
             .unwrap_or(Err(LinkError::ConnectionLost))
     }
@@ -421,14 +425,14 @@ impl Drop for Connection {
 
 /// A request in flight.
 pub struct PendingRequest {
-    id: u64,
-    receiver: oneshot::Receiver<Frame>,
+    request_id: u64,
+    response_receiver: oneshot::Receiver<Frame>,
     tracker: Arc<RequestTracker>,
 }
 
 impl PendingRequest {
-    pub async fn response(mut self) -> Result<Frame, LinkError> {
-        (&mut self.receiver)
+    pub async fn wait_for_response(mut self) -> Result<Frame, LinkError> {
+        (&mut self.response_receiver)
             .await
             .map_err(|_| LinkError::ConnectionLost)
     }
@@ -436,8 +440,8 @@ impl PendingRequest {
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        if let Some(pending) = self.tracker.response_senders.lock().as_mut()
-            && pending.remove(&self.id).is_some()
+        if let Some(response_senders) = self.tracker.response_senders.lock().as_mut()
+            && response_senders.remove(&self.request_id).is_some()
         {
             self.tracker
                 .abandoned_request_count
@@ -455,7 +459,7 @@ impl RequestTracker {
             );
             self.abandoned_request_count.store(0, Ordering::Relaxed);
             let response_sender = match self.response_senders.lock().as_mut() {
-                Some(pending) => pending.remove(&frame.request_id),
+                Some(response_senders) => response_senders.remove(&frame.request_id),
                 None => return,
             };
             if let Some(sender) = response_sender {
@@ -465,9 +469,10 @@ impl RequestTracker {
     }
 
     fn is_peer_unresponsive(&self) -> bool {
-        let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
+        let last_received_since_open =
+            Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
         self.abandoned_request_count.load(Ordering::Relaxed) >= ABANDONED_REQUESTS_MAX
-            && self.opened_at.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
+            && self.opened_at.elapsed() > last_received_since_open + SILENCE_TIMEOUT.scaled()
     }
 
     fn fail_pending_requests(&self) {
@@ -505,7 +510,7 @@ mod tests {
             }
         });
         let hello = Hello::new(ClusterId([3; 16]), Role::Client);
-        let identity = Identity::new(ClusterKey::from_bytes([8; 32]), hello);
+        let identity = LocalIdentity::new(ClusterKey::from_bytes([8; 32]), hello);
         let link = Link::new(address, identity, ExpectedPeer::AnyReplica);
         let deadline = Instant::now() + Duration::from_secs(2);
         while Instant::now() < deadline {

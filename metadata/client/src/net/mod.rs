@@ -25,13 +25,13 @@ mod token;
 pub use frame::{Frame, FrameKind, FrameReader};
 pub use hello::{Hello, HelloError, Role};
 pub use keys::{ConnectionKeys, EncryptionSetupError};
-pub use link::{Connection, ExpectedPeer, Identity, Link, LinkError};
+pub use link::{Connection, ExpectedPeer, Link, LinkError, LocalIdentity};
 pub use outbox::Outbox;
 pub use requests::{
-    ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS_LEVEL, METRICS_REQUEST_BODY,
-    Members, MembersRequest, RESUMABLE_SNAPSHOTS_LEVEL, VersionedMembers,
+    ConfirmedMembers, ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS_LEVEL,
+    METRICS_REQUEST_BODY, MembersRequest, RESUMABLE_SNAPSHOTS_LEVEL, VersionedMembers,
 };
-pub use token::{JoinToken, TokenError};
+pub use token::{JoinToken, ParseTokenError};
 
 use std::time::Duration;
 

@@ -71,20 +71,20 @@ impl Outbox {
 
     /// Sends as much as the socket accepts without blocking. The writer task sends the rest.
     pub fn try_flush(&self) {
-        let Some(bytes) = self.take_bytes_to_write() else {
+        let Some(bytes) = self.begin_write() else {
             return;
         };
-        let mut sent_len = 0;
-        while sent_len < bytes.len() {
-            match self.write_half.try_write(&bytes[sent_len..]) {
+        let mut total_sent_len = 0;
+        while total_sent_len < bytes.len() {
+            match self.write_half.try_write(&bytes[total_sent_len..]) {
                 Ok(0) => break,
-                Ok(written_len) => sent_len += written_len,
+                Ok(written_len) => total_sent_len += written_len,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
-        let is_fully_sent = sent_len == bytes.len();
-        self.finish_write(bytes, sent_len);
+        let is_fully_sent = total_sent_len == bytes.len();
+        self.finish_write(bytes, total_sent_len);
         if !is_fully_sent {
             self.writer_wakeup.notify_one();
         }
@@ -123,7 +123,7 @@ impl Outbox {
             self.writer_wakeup.notified().await;
             // Yield so that other producers can add to this batch.
             tokio::task::yield_now().await;
-            while let Some(bytes) = self.take_bytes_to_write() {
+            while let Some(bytes) = self.begin_write() {
                 match self.write_some(&bytes).await {
                     Ok(sent_len) => self.finish_write(bytes, sent_len),
                     Err(_) => return self.close(),
@@ -149,7 +149,7 @@ impl Outbox {
         }
     }
 
-    fn take_bytes_to_write(&self) -> Option<Vec<u8>> {
+    fn begin_write(&self) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
         if state.is_writing
             || state.is_closed

@@ -63,14 +63,14 @@ pub struct VersionedMembers {
 /// A group's membership, as confirmed by a majority. The response to `Kind::ConfirmMembers` is an
 /// `Option` of this, which is `None` while a membership change is in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Members {
+pub struct ConfirmedMembers {
     /// Index of the membership's log entry.
     pub membership_index: u64,
     pub voters: BTreeSet<u64>,
     pub learners: BTreeSet<u64>,
 }
 
-impl Members {
+impl ConfirmedMembers {
     pub fn contains(&self, replica_id: u64) -> bool {
         self.voters.contains(&replica_id) || self.learners.contains(&replica_id)
     }

@@ -25,7 +25,7 @@ const TOKEN_HEX_DIGITS: usize = ID_HEX_DIGITS + 32;
 #[error(
     "invalid join token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`"
 )]
-pub struct TokenError;
+pub struct ParseTokenError;
 
 /// A join token. Its secret is hidden from `Debug`.
 #[derive(Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl JoinToken {
     }
 
     /// Returns the key that takes the place of the cluster key in the handshake.
-    pub fn key(&self) -> ClusterKey {
+    pub fn handshake_key(&self) -> ClusterKey {
         ClusterKey::from_bytes(blake3::derive_key(
             HANDSHAKE_KEY_KDF_CONTEXT,
             &self.secret.to_le_bytes(),
@@ -82,16 +82,16 @@ impl JoinToken {
 }
 
 impl FromStr for JoinToken {
-    type Err = TokenError;
+    type Err = ParseTokenError;
 
-    fn from_str(text: &str) -> Result<Self, TokenError> {
+    fn from_str(text: &str) -> Result<Self, ParseTokenError> {
         let text = text.trim();
         if text.len() != TOKEN_HEX_DIGITS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(TokenError);
+            return Err(ParseTokenError);
         }
         let (id_hex, secret_hex) = text.split_at(ID_HEX_DIGITS);
-        let id = u64::from_str_radix(id_hex, 16).map_err(|_| TokenError)?;
-        let secret = u128::from_str_radix(secret_hex, 16).map_err(|_| TokenError)?;
+        let id = u64::from_str_radix(id_hex, 16).map_err(|_| ParseTokenError)?;
+        let secret = u128::from_str_radix(secret_hex, 16).map_err(|_| ParseTokenError)?;
         Ok(Self { id, secret })
     }
 }
@@ -110,21 +110,24 @@ mod tests {
 
     #[test]
     fn token_round_trips_and_is_cluster_specific() {
-        let [key, other_key] = [7, 8].map(|byte| ClusterKey::from_bytes([byte; 32]));
-        let token = JoinToken::new(&key, 0xab);
+        let [cluster_key, other_cluster_key] =
+            [7, 8].map(|byte| ClusterKey::from_bytes([byte; 32]));
+        let token = JoinToken::new(&cluster_key, 0xab);
         let text = token.to_secret_text();
         assert_eq!((text.len(), text.parse()), (48, Ok(token.clone())));
-        assert_eq!(JoinToken::new(&key, 0xab), token);
-        assert_ne!(JoinToken::new(&other_key, 0xab), token);
+        assert_eq!(JoinToken::new(&cluster_key, 0xab), token);
+        assert_ne!(JoinToken::new(&other_cluster_key, 0xab), token);
         assert_ne!(
-            JoinToken::new(&key, 0xac).key().expose_secret(),
-            token.key().expose_secret()
+            JoinToken::new(&cluster_key, 0xac)
+                .handshake_key()
+                .expose_secret(),
+            token.handshake_key().expose_secret()
         );
         assert!(!format!("{token:?}").contains(&text[16..]));
         for invalid_text in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {
             assert_eq!(
                 invalid_text.parse::<JoinToken>(),
-                Err(TokenError),
+                Err(ParseTokenError),
                 "{invalid_text}"
             );
         }

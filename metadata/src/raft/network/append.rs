@@ -11,7 +11,9 @@
 //! 3. Large requests use a separate bulk connection. Heartbeats, votes and reads stay on the
 //!    control connection, and so do not queue behind them.
 
-use super::{CallError, Client, PeerConnections, TimeoutLogger, decode_response, postcard_encoder};
+use super::{
+    CallError, PeerClient, PeerConnections, TimeoutLogger, decode_response, postcard_encoder,
+};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::estimate_entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -23,8 +25,8 @@ use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
 /// Bounds of an [`AppendSizeLimit`], in bytes.
-const SIZE_LIMIT_MIN: usize = 32 << 10;
-const SIZE_LIMIT_MAX: usize = 2 << 20;
+const SIZE_LIMIT_BYTES_MIN: usize = 32 << 10;
+const SIZE_LIMIT_BYTES_MAX: usize = 2 << 20;
 /// Requests larger than this many bytes use the bulk connection.
 const BULK_THRESHOLD_BYTES: usize = 16 << 10;
 /// A request's timeout is this duration, plus the time to send its bytes at
@@ -44,7 +46,7 @@ pub(super) struct AppendSizeLimit(AtomicUsize);
 
 impl Default for AppendSizeLimit {
     fn default() -> Self {
-        Self(AtomicUsize::new(SIZE_LIMIT_MIN))
+        Self(AtomicUsize::new(SIZE_LIMIT_BYTES_MIN))
     }
 }
 
@@ -53,11 +55,11 @@ impl AppendSizeLimit {
     /// bytes of the remaining entries.
     fn truncate_entries(&self, entries: &mut Vec<Entry>) -> usize {
         let (limit, mut total_bytes, mut entry_count) = (self.0.load(Ordering::Relaxed), 0, 0);
-        for entry_size in entries.iter().map(estimate_entry_bytes) {
-            if entry_count > 0 && total_bytes + entry_size > limit {
+        for entry_bytes in entries.iter().map(estimate_entry_bytes) {
+            if entry_count > 0 && total_bytes + entry_bytes > limit {
                 break;
             }
-            (total_bytes, entry_count) = (total_bytes + entry_size, entry_count + 1);
+            (total_bytes, entry_count) = (total_bytes + entry_bytes, entry_count + 1);
         }
         entries.truncate(entry_count);
         total_bytes
@@ -69,13 +71,13 @@ impl AppendSizeLimit {
         &self,
         request_bytes: usize,
         was_truncated: bool,
-        elapsed: Duration,
+        request_latency: Duration,
         target_latency: Duration,
     ) {
         let limit = self.0.load(Ordering::Relaxed);
         let target_bytes =
-            (request_bytes as f64 * target_latency.div_duration_f64(elapsed)) as usize;
-        let new_limit = if elapsed > target_latency {
+            (request_bytes as f64 * target_latency.div_duration_f64(request_latency)) as usize;
+        let new_limit = if request_latency > target_latency {
             target_bytes.min(limit)
         } else if was_truncated {
             target_bytes.clamp(limit, 2 * limit)
@@ -83,13 +85,13 @@ impl AppendSizeLimit {
             return;
         };
         self.0.store(
-            new_limit.clamp(SIZE_LIMIT_MIN, SIZE_LIMIT_MAX),
+            new_limit.clamp(SIZE_LIMIT_BYTES_MIN, SIZE_LIMIT_BYTES_MAX),
             Ordering::Relaxed,
         );
     }
 
     fn reset(&self) {
-        self.0.store(SIZE_LIMIT_MIN, Ordering::Relaxed);
+        self.0.store(SIZE_LIMIT_BYTES_MIN, Ordering::Relaxed);
     }
 }
 
@@ -106,25 +108,26 @@ impl InFlightAppend {
         peer: Arc<PeerConnections>,
         group_id: u16,
         mut request: AppendEntriesRequest<TypeConfig>,
-        timeout: Duration,
+        openraft_timeout: Duration,
     ) -> Self {
-        let requested_count = request.entries.len();
+        let requested_entry_count = request.entries.len();
         let request_bytes = peer
             .append_size_limit
             .truncate_entries(&mut request.entries);
-        let was_truncated = request.entries.len() < requested_count;
+        let was_truncated = request.entries.len() < requested_entry_count;
         let (vote, prev_log_id, last_sent_log_id) =
             (request.vote, request.prev_log_id, last_log_id(&request));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started_at = Instant::now();
-            let outcome = send_append(&peer, group_id, &request, request_bytes, timeout).await;
+            let outcome =
+                send_append(&peer, group_id, &request, request_bytes, openraft_timeout).await;
             match &outcome {
                 Ok(_) => peer.append_size_limit.adapt_to_latency(
                     request_bytes,
                     was_truncated,
                     started_at.elapsed(),
-                    timeout.mul_f64(0.75),
+                    openraft_timeout.mul_f64(0.75),
                 ),
                 Err(_) => peer.append_size_limit.reset(),
             }
@@ -155,7 +158,7 @@ async fn send_append(
     group_id: u16,
     request: &AppendEntriesRequest<TypeConfig>,
     request_bytes: usize,
-    timeout: Duration,
+    heartbeat_interval: Duration,
 ) -> Result<Frame, LinkError> {
     let (control_connection, is_bulk) = (
         peer.control_link.get_or_connect().await?,
@@ -169,7 +172,7 @@ async fn send_append(
     let outcome = tokio::select! {
         biased;
         outcome = connection.request_with_timeout(transfer_timeout(request_bytes), FrameKind::Append, group_id, postcard_encoder(request)) => outcome,
-        () = send_heartbeats_until_closed(&control_connection, group_id, request.vote, timeout) => Err(LinkError::ConnectionLost),
+        () = send_heartbeats_until_closed(&control_connection, group_id, request.vote, heartbeat_interval) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
         connection.close();
@@ -204,7 +207,7 @@ async fn send_heartbeats_until_closed(
     }
 }
 
-impl Client {
+impl PeerClient {
     /// Sends as many of the entries in `request` as the size limit allows. `request` must have at
     /// least one entry.
     ///
@@ -253,11 +256,11 @@ mod tests {
     /// Returns the limit after twenty maximum-size requests over a link of this speed.
     fn converged_limit(limit: &AppendSizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
-            let bytes = limit.0.load(Ordering::Relaxed);
+            let request_bytes = limit.0.load(Ordering::Relaxed);
             limit.adapt_to_latency(
-                bytes,
+                request_bytes,
                 true,
-                Duration::from_secs_f64(bytes as f64 / bytes_per_second),
+                Duration::from_secs_f64(request_bytes as f64 / bytes_per_second),
                 TARGET_LATENCY,
             );
         }
@@ -267,13 +270,13 @@ mod tests {
     #[test]
     fn size_limit_follows_the_speed_of_the_link() {
         let limit = AppendSizeLimit::default();
-        assert_eq!(converged_limit(&limit, 1e9), SIZE_LIMIT_MAX);
+        assert_eq!(converged_limit(&limit, 1e9), SIZE_LIMIT_BYTES_MAX);
         assert!(converged_limit(&limit, 1e6).abs_diff(200_000) < 100);
-        assert_eq!(converged_limit(&limit, 1e4), SIZE_LIMIT_MIN);
+        assert_eq!(converged_limit(&limit, 1e4), SIZE_LIMIT_BYTES_MIN);
         limit.adapt_to_latency(100, false, Duration::from_micros(1), TARGET_LATENCY);
         assert_eq!(
             limit.0.load(Ordering::Relaxed),
-            SIZE_LIMIT_MIN,
+            SIZE_LIMIT_BYTES_MIN,
             "a small request must not raise the limit"
         );
     }

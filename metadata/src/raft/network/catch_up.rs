@@ -20,7 +20,7 @@
 
 use super::append::transfer_timeout;
 use super::transfers::OutgoingTableCopy;
-use super::{CallError, Client, SnapshotBegin, postcard_encoder};
+use super::{CallError, PeerClient, SnapshotBegin, postcard_encoder};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::{ArchiveReader, LogStore, estimate_entry_bytes};
 use openraft::error::{Fatal, StreamingError, Unreachable};
@@ -68,7 +68,7 @@ enum TransferError {
     HigherVote(Vote),
 }
 
-impl Client {
+impl PeerClient {
     /// Brings the peer up to the snapshot's last entry. Returns the vote (term and replica id) of
     /// the leader that the peer follows.
     ///
@@ -126,10 +126,10 @@ impl Client {
             vote,
         );
         if let Some(table_copy) = unfinished_copy
-            && self.try_resume_copy(connection, table_copy).await?
+            && self.try_resume_table_copy(connection, table_copy).await?
         {
             let snapshot_index = table_copy.meta.last_log_id.map_or(0, |id| id.index);
-            self.send_tables(connection, table_copy).await?;
+            self.finish_table_copy(connection, table_copy).await?;
             *unfinished_copy = None;
             // The peer's status may not show the installed snapshot yet. Wait until it does.
             // Otherwise `try_send_missing_entries` could fail and trigger another table copy.
@@ -145,7 +145,7 @@ impl Client {
         *unfinished_copy = None;
         let table_copy =
             unfinished_copy.insert(self.start_table_copy(connection, vote, snapshot).await?);
-        self.send_tables(connection, table_copy).await?;
+        self.finish_table_copy(connection, table_copy).await?;
         *unfinished_copy = None;
         Ok(())
     }
@@ -158,7 +158,7 @@ impl Client {
         link: &Link,
         vote: Vote,
     ) -> Result<SemaphorePermit<'_>, TransferError> {
-        let mut permit_future = pin!(self.network.links.transfers.permits.acquire());
+        let mut permit_future = pin!(self.network.links.transfers.concurrency_permits.acquire());
         loop {
             match timeout(HEARTBEAT_INTERVAL.scaled(), &mut permit_future).await {
                 Ok(permit) => return Ok(permit.map_err(io::Error::other)?),
@@ -181,9 +181,10 @@ impl Client {
     ) -> Result<bool, TransferError> {
         // Start from the peer's applied index. Applied entries are committed and so match this
         // replica's log, but the peer's later entries may not.
-        let (Some(last_log_id), Some(peer_applied_index)) =
-            (last_log_id, self.peer_applied_index(connection).await?)
-        else {
+        let (Some(last_log_id), Some(peer_applied_index)) = (
+            last_log_id,
+            self.fetch_peer_applied_index(connection).await?,
+        ) else {
             return Ok(false);
         };
         if peer_applied_index < last_log_id.index {
@@ -234,15 +235,18 @@ impl Client {
     }
 
     /// Returns the peer's applied index, or `None` if its tables are empty.
-    async fn peer_applied_index(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
+    async fn fetch_peer_applied_index(
+        &self,
+        connection: &Connection,
+    ) -> Result<Option<u64>, CallError> {
         let status_request = self.call_on_connection::<ReplicaStatus>(
             connection,
             CONTROL_REQUEST_TIMEOUT.scaled(),
             FrameKind::Status,
             |_| Ok(()),
         );
-        let groups = status_request.await?.groups;
-        let applied_index = groups
+        let group_statuses = status_request.await?.groups;
+        let applied_index = group_statuses
             .iter()
             .find(|group_status| group_status.group.0 == self.network.group_id)
             .map(|group_status| group_status.applied_index);
@@ -257,7 +261,10 @@ impl Client {
     ) -> Result<(), TransferError> {
         let mut last_applied_index_and_time = (0, Instant::now());
         loop {
-            let applied_index = self.peer_applied_index(connection).await?.unwrap_or(0);
+            let applied_index = self
+                .fetch_peer_applied_index(connection)
+                .await?
+                .unwrap_or(0);
             if applied_index >= required_index {
                 return Ok(());
             }
@@ -335,7 +342,7 @@ impl Client {
             vote,
             meta,
             stream: *snapshot,
-            session: session_id,
+            session_id,
             acknowledged_bytes: 0,
             pending_chunk: None,
             is_fully_sent: false,
@@ -344,7 +351,7 @@ impl Client {
     }
 
     /// Tries to resume an interrupted copy. Returns `false` if it cannot be resumed.
-    async fn try_resume_copy(
+    async fn try_resume_table_copy(
         &self,
         connection: &Connection,
         table_copy: &mut OutgoingTableCopy,
@@ -356,11 +363,11 @@ impl Client {
             connection,
             CONTROL_REQUEST_TIMEOUT.scaled(),
             FrameKind::SnapshotResume,
-            postcard_encoder(&table_copy.session),
+            postcard_encoder(&table_copy.session_id),
         );
         match response_future.await {
             Ok((session_id, received_bytes)) => {
-                table_copy.session = session_id;
+                table_copy.session_id = session_id;
                 Ok(table_copy.try_resume_at(received_bytes))
             }
             Err(CallError::Rejected(_)) => Ok(false),
@@ -369,7 +376,7 @@ impl Client {
     }
 
     /// Sends the remaining chunks of a table copy, and waits until the peer has installed it.
-    async fn send_tables(
+    async fn finish_table_copy(
         &self,
         connection: &Connection,
         table_copy: &mut OutgoingTableCopy,
@@ -394,7 +401,7 @@ impl Client {
                 last_heartbeat_at = Instant::now();
             }
             let encode_chunk = |out: &mut Vec<u8>| {
-                out.extend_from_slice(&table_copy.session.to_le_bytes());
+                out.extend_from_slice(&table_copy.session_id.to_le_bytes());
                 out.extend_from_slice(&chunk);
                 Ok(())
             };
@@ -416,7 +423,7 @@ impl Client {
             connection,
             INSTALL_TIMEOUT.scaled(),
             FrameKind::SnapshotEnd,
-            postcard_encoder(&table_copy.session),
+            postcard_encoder(&table_copy.session_id),
         );
         let peer_vote: Vote = install_request.await?;
         if peer_vote > table_copy.vote {
@@ -434,14 +441,14 @@ async fn throttle(message_started_at: Instant) {
 
 /// Reads entries from the archive, falling back to the log.
 struct LogSource {
-    archive: Option<ArchiveReader>,
+    archive_reader: Option<ArchiveReader>,
     log: LogStore,
 }
 
 impl LogSource {
-    fn new(client: &Client) -> Self {
+    fn new(client: &PeerClient) -> Self {
         Self {
-            archive: Some(client.network.archive.reader()),
+            archive_reader: Some(client.network.archive.reader()),
             log: client.network.log.reader(),
         }
     }
@@ -453,7 +460,7 @@ impl LogSource {
         start_index: u64,
         end_index: u64,
     ) -> Result<Vec<Entry>, TransferError> {
-        if let Some(mut archive) = self.archive.take() {
+        if let Some(mut archive) = self.archive_reader.take() {
             let read_task = tokio::task::spawn_blocking(move || {
                 (
                     archive.read(start_index, end_index, MESSAGE_TARGET_BYTES),
@@ -461,7 +468,7 @@ impl LogSource {
                 )
             });
             let (entries, archive) = read_task.await.map_err(io::Error::other)?;
-            self.archive = Some(archive);
+            self.archive_reader = Some(archive);
             if !entries.is_empty() {
                 return Ok(entries);
             }

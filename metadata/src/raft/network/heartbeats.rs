@@ -120,7 +120,7 @@ struct FollowerAcks {
 }
 
 impl GroupLiveness {
-    pub(in crate::raft) fn start(
+    pub(in crate::raft) fn new_registered(
         raft: Raft,
         network: Arc<GroupNetwork>,
         applied_index: watch::Receiver<u64>,
@@ -279,11 +279,11 @@ impl GroupLiveness {
         }
         let metrics = self.raft.server_metrics().borrow().clone();
         let is_leading = is_leader(&metrics);
-        let peers = is_leading
+        let recipients = is_leading
             .then(|| self.heartbeat_recipients(&metrics))
             .flatten();
         let mut follower_acks = self.follower_acks.lock();
-        let Some(peers) = peers else {
+        let Some(recipients) = recipients else {
             // Fall back to openraft's own timers. A new leader's ticks may still be disabled from
             // when it was a follower.
             if follower_acks.take().is_some() || is_leading {
@@ -294,7 +294,7 @@ impl GroupLiveness {
         };
         if follower_acks
             .as_ref()
-            .is_none_or(|follower_acks| follower_acks.vote != metrics.vote)
+            .is_none_or(|acks| acks.vote != metrics.vote)
         {
             *follower_acks = Some(FollowerAcks {
                 vote: metrics.vote,
@@ -319,7 +319,7 @@ impl GroupLiveness {
                 vote: metrics.vote,
                 applied_index,
             },
-            peers,
+            recipients,
         ))
     }
 
@@ -402,8 +402,10 @@ impl PeerLinks {
 
     /// Prepares every group's heartbeat, and collects them by peer id and address. The address is
     /// part of the key because groups may temporarily disagree on a member's address.
-    fn heartbeats_by_peer(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
-        let groups: Vec<Arc<GroupLiveness>> = self
+    fn prepare_heartbeats_by_peer(
+        &self,
+    ) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
+        let liveness_states: Vec<Arc<GroupLiveness>> = self
             .liveness_registry
             .0
             .lock()
@@ -411,11 +413,11 @@ impl PeerLinks {
             .filter_map(Weak::upgrade)
             .collect();
         let mut heartbeats_by_destination = BTreeMap::new();
-        for (heartbeat, peers) in groups
+        for (heartbeat, recipients) in liveness_states
             .iter()
             .filter_map(|liveness| liveness.prepare_heartbeat_and_timers())
         {
-            for (peer_id, link) in peers {
+            for (peer_id, link) in recipients {
                 let destination = (peer_id, link.address().clone());
                 heartbeats_by_destination
                     .entry(destination)
@@ -427,7 +429,7 @@ impl PeerLinks {
         heartbeats_by_destination
     }
 
-    async fn send_to_peer(
+    async fn send_heartbeats_to_peer(
         &self,
         peer_id: u64,
         link: &Link,
@@ -461,11 +463,11 @@ impl PeerLinks {
             let Some(liveness) = self.liveness(heartbeat.group_id) else {
                 continue;
             };
-            let append_request = groups_needing_append.get(&heartbeat.group_id);
-            if append_request.is_none_or(|is_following| *is_following) {
+            let needed_append = groups_needing_append.get(&heartbeat.group_id);
+            if needed_append.is_none_or(|is_following| *is_following) {
                 liveness.record_ack(peer_id, heartbeat.vote, sent_at);
             }
-            if append_request.is_some() {
+            if needed_append.is_some() {
                 let _ = liveness.raft.trigger().heartbeat().await;
             }
         }
@@ -481,7 +483,7 @@ fn decode_groups_needing_append(response: &Frame) -> Option<BTreeMap<u16, bool>>
 
 /// Sends combined heartbeats for the lifetime of the process. Each peer is served by its own task,
 /// so that an unresponsive peer does not delay the others.
-pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
+pub(crate) async fn run_combined_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     if Level::process_max() < GROUP_HEARTBEATS_LEVEL {
         return std::future::pending().await;
     }
@@ -492,12 +494,12 @@ pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     loop {
         ticker.tick().await;
         send_tasks.retain(|_, task| !task.is_finished());
-        for (destination, (link, heartbeats)) in links.heartbeats_by_peer() {
+        for (destination, (link, heartbeats)) in links.prepare_heartbeats_by_peer() {
             let (peer_id, links) = (destination.0, Arc::clone(&links));
             send_tasks.entry(destination).or_insert_with(|| {
                 tokio::spawn(async move {
                     links
-                        .send_to_peer(peer_id, &link, &heartbeats, heartbeat_interval)
+                        .send_heartbeats_to_peer(peer_id, &link, &heartbeats, heartbeat_interval)
                         .await;
                 })
             });
@@ -542,8 +544,8 @@ mod tests {
 
     #[test]
     fn membership_is_unstable_during_change() {
-        let is_membership_stable = |voter_sets: &[&[u64]], leader| {
-            has_stable_membership(&build_membership(voter_sets), leader)
+        let is_membership_stable = |voter_sets: &[&[u64]], leader_id| {
+            has_stable_membership(&build_membership(voter_sets), leader_id)
         };
         assert!(is_membership_stable(&[&[1, 2, 3]], 1));
         assert!(

@@ -24,7 +24,7 @@ pub(super) struct OutgoingTableCopy {
     pub(super) meta: SnapshotMeta,
     pub(super) stream: SnapshotStream,
     /// The receiver's id for this transfer.
-    pub(super) session: u64,
+    pub(super) session_id: u64,
     /// Number of bytes that the replica has acknowledged.
     pub(super) acknowledged_bytes: u64,
     /// The chunk being sent. It is unacknowledged, but the replica may have received it.
@@ -54,7 +54,7 @@ type InterruptedCopies = BTreeMap<(u16, u64), (Instant, OutgoingTableCopy)>;
 
 /// The outgoing catch-up transfers of all groups in this process.
 pub(super) struct OutgoingTransfers {
-    pub(super) permits: Semaphore,
+    pub(super) concurrency_permits: Semaphore,
     /// `None` after `close`.
     interrupted_copies: Mutex<Option<InterruptedCopies>>,
 }
@@ -62,7 +62,7 @@ pub(super) struct OutgoingTransfers {
 impl Default for OutgoingTransfers {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(CONCURRENT_TRANSFERS_MAX),
+            concurrency_permits: Semaphore::new(CONCURRENT_TRANSFERS_MAX),
             interrupted_copies: Mutex::new(Some(BTreeMap::new())),
         }
     }
@@ -138,7 +138,7 @@ mod tests {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
             stream: SnapshotStream::from_chunks(chunk_receiver),
-            session: session_id,
+            session_id,
             acknowledged_bytes: 100,
             pending_chunk: Some(Bytes::from_static(b"next")),
             is_fully_sent: false,
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(
             transfers
                 .take_interrupted(1, 3, Vote::new(1, 1))
-                .map(|copy| copy.session),
+                .map(|copy| copy.session_id),
             Some(3)
         );
         transfers.drop_expired_copies(Instant::now() + 2 * RESUME_TIMEOUT.scaled());

@@ -54,13 +54,13 @@ impl VoteGuard {
     pub(in crate::raft) fn reject_if_outdated(
         &self,
         request: &VoteRequest<u64>,
-        vote: Vote,
+        current_vote: Vote,
     ) -> Option<VoteResponse<u64>> {
         let positions = self.0.lock();
         let required_log_id = positions.committed_log_id.or(positions.newest_peer_log_id);
         let knows_peer_logs = positions.has_polled_peers || positions.committed_log_id.is_some();
         (!knows_peer_logs || request.last_log_id < required_log_id).then_some(VoteResponse {
-            vote,
+            vote: current_vote,
             vote_granted: false,
             last_log_id: required_log_id,
         })
@@ -76,7 +76,7 @@ pub(in crate::raft) async fn poll_peer_logs(
     own_id: u64,
     timing: RaftTiming,
 ) {
-    let (vote_guard, interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
+    let (vote_guard, poll_interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
     let deadline = Instant::now() + STARTUP_POLL_ELECTION_TIMEOUTS * timing.election_max.scaled();
     while Instant::now() < deadline
         && vote_guard.0.lock().committed_log_id.is_none()
@@ -86,20 +86,20 @@ pub(in crate::raft) async fn poll_peer_logs(
             .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
             .await;
         let Ok(membership) = membership else { break };
-        let other_voters = membership.voter_ids().filter(|voter| *voter != own_id);
-        let other_voters: Vec<(u64, Replica)> = other_voters
+        let other_voter_ids = membership.voter_ids().filter(|voter| *voter != own_id);
+        let other_voters: Vec<(u64, Replica)> = other_voter_ids
             .filter_map(|voter| Some((voter, membership.get_node(&voter)?.clone())))
             .collect();
-        let probes = other_voters
-            .iter()
-            .map(|(voter_id, replica)| fetch_last_log_id(&network, *voter_id, replica, interval));
+        let probes = other_voters.iter().map(|(voter_id, replica)| {
+            fetch_last_log_id(&network, *voter_id, replica, poll_interval)
+        });
         let newest_log_id = join_all(probes).await.into_iter().max().flatten();
         {
             let mut positions = vote_guard.0.lock();
             (positions.newest_peer_log_id, positions.has_polled_peers) =
                 (positions.newest_peer_log_id.max(newest_log_id), true);
         }
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep(poll_interval).await;
     }
     {
         let mut positions = vote_guard.0.lock();

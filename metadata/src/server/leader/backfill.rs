@@ -7,7 +7,7 @@
 
 use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
-use crate::state::{is_stripe_index_complete, is_usage_counted};
+use crate::state::{is_stripe_index_complete, is_usage_backfill_complete};
 use crate::table::{Table, TableError};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ const BACKFILLS: [(&str, BackfillKind); 2] = [
     (
         "bucket usage backfill",
         BackfillKind {
-            is_done: is_usage_counted,
+            is_done: is_usage_backfill_complete,
             make_command: |max_rows| IndexCommand::CountUsage { limit: max_rows },
         },
     ),
@@ -104,7 +104,7 @@ impl BackfillKind {
                 lease: LeaseId(0),
                 sequence: 0,
             },
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command: (self.make_command)(BATCH_ROWS),
         };
         let Ok(envelope_bytes) = postcard::to_stdvec(&envelope) else {

@@ -28,16 +28,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLOT_MOVES_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
-    let mut last_idle_plan_inputs = None;
-    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut inputs_with_no_moves = None;
+    let mut ticker = tokio::time::interval(POLL_INTERVAL.scaled());
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        ticker.tick().await;
         if !core.is_leader(0) {
-            (
-                last_idle_plan_inputs,
-                *core.cluster_state.repair_rate.lock(),
-            ) = (None, RepairRate::default());
+            (inputs_with_no_moves, *core.cluster_state.repair_rate.lock()) =
+                (None, RepairRate::default());
             continue;
         }
         {
@@ -57,7 +55,7 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
         // At feature level 1, some replica may not support `MoveSlots`. That replica's cluster map
         // would diverge.
         let is_feature_level_too_low = view.overview.feature_level == Level::FIRST;
-        if last_idle_plan_inputs == plan_inputs
+        if inputs_with_no_moves == plan_inputs
             || is_feature_level_too_low
             || !view.overview.groups_with_pending_fences.is_empty()
         {
@@ -70,7 +68,7 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
             continue;
         };
         let Some(command) = command else {
-            last_idle_plan_inputs = plan_inputs;
+            inputs_with_no_moves = plan_inputs;
             continue;
         };
         let Ok(envelope_bytes) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -86,7 +84,7 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
 /// Plans the next slot moves, if any.
 fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterCommand> {
     let max_concurrent_moves = rate_limits.max_moving_slots.map_or_else(
-        || map.max_concurrent_moves(),
+        || map.default_max_concurrent_moves(),
         |slot_limit| (slot_limit as usize).min(SLOT_MOVES_PER_STEP_MAX),
     );
     if max_concurrent_moves == 0 || map.groups.is_empty() {
@@ -103,8 +101,8 @@ fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterComm
         .iter()
         .map(|planned_move| SlotMove {
             placement_group: planned_move.group_id,
-            index: planned_move.index,
-            from: planned_move.from,
+            shard_index: planned_move.index,
+            source_disk: planned_move.from,
             destination_disk: planned_move.to_disk,
         })
         .collect();

@@ -64,10 +64,10 @@ pub(in crate::server) struct HeartbeatTimeouts {
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let mut elected_at: Option<Instant> = None;
-    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL.scaled());
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        ticker.tick().await;
         if !core.is_leader(0) {
             elected_at = None;
             core.cluster_state.heartbeats.lock().clear();
@@ -143,13 +143,13 @@ fn plan_node_and_disk_changes(
         LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
     // `map.nodes` and the heartbeats are both sorted by node id, so they can be joined in one pass.
     let mut heartbeats = observations.heartbeats.iter().peekable();
-    for (&node_id, node_info) in &map.nodes {
+    for (&node, node_info) in &map.nodes {
         while heartbeats
-            .next_if(|(other_node_id, _)| **other_node_id < node_id)
+            .next_if(|(other_node_id, _)| **other_node_id < node)
             .is_some()
         {}
         let last_heartbeat = heartbeats
-            .next_if(|(other_node_id, _)| **other_node_id == node_id)
+            .next_if(|(other_node_id, _)| **other_node_id == node)
             .map(|(_, last_heartbeat)| last_heartbeat);
         let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
         let (time_since_heartbeat, time_not_serving) = (
@@ -181,17 +181,14 @@ fn plan_node_and_disk_changes(
             }
             _ => None,
         };
-        commands.extend(new_state.map(|state| ClusterCommand::SetNodeState {
-            node: node_id,
-            state,
-        }));
+        commands.extend(new_state.map(|state| ClusterCommand::SetNodeState { node, state }));
         let poisoned_disks = last_heartbeat
             .into_iter()
             .flat_map(|heartbeat| &heartbeat.poisoned_disks)
             .filter(|disk_id| {
                 let disk_info = map.disks.get(disk_id);
                 disk_info.is_some_and(|disk_info| {
-                    disk_info.node == node_id && disk_info.state != DiskState::Poisoned
+                    disk_info.node == node && disk_info.state != DiskState::Poisoned
                 })
             });
         commands
@@ -222,15 +219,15 @@ pub(in crate::server) fn detect(
 /// Returns commands that end the leases of silent gateways. For a lease that is seen for the first
 /// time, the timeout starts at `now`.
 fn plan_lease_expiries(
-    last_heartbeats: &mut BTreeMap<LeaseId, Instant>,
+    last_heartbeat_by_lease: &mut BTreeMap<LeaseId, Instant>,
     leases: &[(LeaseId, String)],
     now: Instant,
-    timeout: Option<Duration>,
+    lease_timeout: Option<Duration>,
 ) -> Vec<ClusterCommand> {
-    last_heartbeats.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
+    last_heartbeat_by_lease.retain(|lease, _| leases.iter().any(|(id, _)| id == lease));
     let is_expired = |lease: &LeaseId| {
-        let last_seen_at = *last_heartbeats.entry(*lease).or_insert(now);
-        timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen_at) > timeout)
+        let last_seen_at = *last_heartbeat_by_lease.entry(*lease).or_insert(now);
+        lease_timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen_at) > timeout)
     };
     let lease_ids = leases.iter().map(|(lease, _)| *lease);
     lease_ids
@@ -356,7 +353,7 @@ mod tests {
             let poisoned_disks = poisoned_disks.iter().map(|id| DiskId(*id)).collect();
             let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
-            let (received_at, last_serving_at, disks, offline_disks) =
+            let (received_at, last_serving_at, disk_statuses, offline_disks) =
                 (self.now, Some(self.now), Vec::new(), Vec::new());
             let clock_reading = None;
             let heartbeat = LastHeartbeat {
@@ -366,7 +363,7 @@ mod tests {
                 repair,
                 gc,
                 scrub,
-                disk_statuses: disks,
+                disk_statuses,
                 offline_disks,
                 disk_metrics: Vec::new(),
                 clock_reading,
@@ -412,9 +409,9 @@ mod tests {
                 match command {
                     ClusterCommand::SetNodeState { node, state } => {
                         let node_info = self.map.nodes.get_mut(&node).unwrap();
-                        let moves_slots = state == NodeState::Out;
+                        let is_marked_out = state == NodeState::Out;
                         node_info.state = state;
-                        if moves_slots {
+                        if is_marked_out {
                             self.map.groups = rebalance(&self.map.groups, &self.map);
                         }
                     }
@@ -656,27 +653,46 @@ mod tests {
 
     #[test]
     fn only_silent_gateway_loses_its_lease() {
-        let (started_at, timeout) = (Instant::now(), Some(Duration::from_secs(60)));
+        let (started_at, lease_timeout) = (Instant::now(), Some(Duration::from_secs(60)));
         let instant_at = |seconds| started_at + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
-        let mut last_heartbeats = BTreeMap::from([(LeaseId(9), started_at)]);
+        let mut last_heartbeat_by_lease = BTreeMap::from([(LeaseId(9), started_at)]);
         assert_eq!(
-            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(0), timeout),
+            plan_lease_expiries(
+                &mut last_heartbeat_by_lease,
+                &leases,
+                instant_at(0),
+                lease_timeout
+            ),
             []
         );
-        assert_eq!(last_heartbeats.len(), 2, "ended leases are forgotten");
-        last_heartbeats.insert(LeaseId(2), instant_at(50));
         assert_eq!(
-            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(60), timeout),
+            last_heartbeat_by_lease.len(),
+            2,
+            "ended leases are forgotten"
+        );
+        last_heartbeat_by_lease.insert(LeaseId(2), instant_at(50));
+        assert_eq!(
+            plan_lease_expiries(
+                &mut last_heartbeat_by_lease,
+                &leases,
+                instant_at(60),
+                lease_timeout
+            ),
             []
         );
         assert_eq!(
-            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(61), None),
+            plan_lease_expiries(&mut last_heartbeat_by_lease, &leases, instant_at(61), None),
             []
         );
         let expected = [ClusterCommand::EndLease { lease: LeaseId(1) }];
         assert_eq!(
-            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(61), timeout),
+            plan_lease_expiries(
+                &mut last_heartbeat_by_lease,
+                &leases,
+                instant_at(61),
+                lease_timeout
+            ),
             expected
         );
     }

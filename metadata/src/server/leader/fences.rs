@@ -14,7 +14,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, Envelope, IndexCommand};
-use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
@@ -27,7 +27,7 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::server) fn spawn_fence_drivers(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
     let metadata = new_metadata_client(core);
     for group_id in core.startup_object_groups() {
-        let task = run_driver(Arc::clone(core), metadata.clone(), group_id);
+        let task = run_fence_driver(Arc::clone(core), metadata.clone(), group_id);
         tasks.spawn(Arc::clone(core).run_with_panic_guard("fence driver", task));
     }
 }
@@ -35,20 +35,20 @@ pub(in crate::server) fn spawn_fence_drivers(core: &Arc<ReplicaCore>, tasks: &mu
 /// Runs the fence driver for a group that was created after startup.
 pub(in crate::server) async fn drive_new_group(core: Arc<ReplicaCore>, group_id: MetaGroupId) {
     let metadata = new_metadata_client(&core);
-    run_driver(core, metadata, group_id).await;
+    run_fence_driver(core, metadata, group_id).await;
 }
 
 fn new_metadata_client(core: &ReplicaCore) -> Metadata {
-    Metadata::unconnected(&MetadataConfig {
+    Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: FENCE_TIMEOUT,
     })
 }
 
-async fn run_driver(core: Arc<ReplicaCore>, metadata: Metadata, group_id: MetaGroupId) {
-    let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied();
+async fn run_fence_driver(core: Arc<ReplicaCore>, metadata: Metadata, group_id: MetaGroupId) {
+    let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied_index();
     loop {
         applied_index_receiver.mark_unchanged();
         let made_progress =
@@ -76,21 +76,21 @@ async fn commit_pending_fences(
     let Ok(Ok(fences)) = read_result else {
         return false;
     };
-    let mut last_committed_fence = None;
+    let mut last_committed_fence_number = None;
     for (fence_number, fence) in fences {
         let envelope = Envelope {
             id: CommandId {
                 lease: LeaseId(0),
                 sequence: fence_number,
             },
-            config: ConfigVersion(u64::MAX),
+            config_version: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence {
                 number: fence_number,
                 fence,
             },
         };
         match metadata.commit(group, envelope).await {
-            Ok(Ok(_)) => last_committed_fence = Some(fence_number),
+            Ok(Ok(_)) => last_committed_fence_number = Some(fence_number),
             Ok(Err(rejection)) => {
                 tracing::error!(%group, number = fence_number, error = %rejection, "a metadata group rejected a change to the cluster map, leases, buckets or \
                      users that was forwarded from group 0");
@@ -103,7 +103,7 @@ async fn commit_pending_fences(
             }
         }
     }
-    let Some(last_fence_number) = last_committed_fence else {
+    let Some(last_fence_number) = last_committed_fence_number else {
         return false;
     };
     let done_envelope = ClusterEnvelope {

@@ -79,7 +79,7 @@ fn committed_joint_config(group: &RaftGroup) -> Option<(LogId, BTreeSet<u64>)> {
     let log_id = (*metrics.membership_config.log_id())
         .filter(|log_id| metrics.last_applied >= Some(*log_id))?;
     match &metrics.membership_config.membership().get_joint_config()[..] {
-        [_, .., voters] => Some((log_id, voters.clone())),
+        [_, .., new_voters] => Some((log_id, new_voters.clone())),
         _ => None,
     }
 }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
     use crate::raft::RequestError;
     use crate::server::MetadataServer;
-    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use futures::FutureExt;
     use openraft::ServerState;
     use tenfour_metadata_client::api::ClusterCommand;
@@ -145,8 +145,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
         let (first, second) = futures::join!(
-            start(1, &replica_addresses, dir.path()),
-            start(2, &replica_addresses, dir.path())
+            start_test_replica(1, &replica_addresses, dir.path()),
+            start_test_replica(2, &replica_addresses, dir.path())
         );
         let [removed_replica, remaining_replica] =
             timeout(TIMEOUT, start_leader_removal([&first, &second]))
@@ -193,15 +193,16 @@ mod tests {
             let command = ClusterCommand::RemoveUser {
                 access_key: "nobody".to_owned(),
             };
-            let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
+            let envelope_bytes =
+                postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
             loop {
                 let outcome = removed_replica
                     .core
                     .cluster_group()
-                    .commit_and_wait(envelope.clone().into())
+                    .commit_and_wait(envelope_bytes.clone().into())
                     .await;
-                if let Err(RequestError::NotLeader(leader)) = outcome {
-                    return leader.map(|(leader, _)| leader);
+                if let Err(RequestError::NotLeader(leader_id_and_address)) = outcome {
+                    return leader_id_and_address.map(|(leader, _)| leader);
                 }
             }
         };

@@ -56,18 +56,18 @@ const SCHEDULED_KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
 pub(in crate::server) async fn maintain_cluster_time(core: Arc<ReplicaCore>) {
     let (mut tracker, mut log_limiter) = (TimeTracker::default(), LogLimiter::default());
-    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL.scaled());
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut next_request_allowed_at = tokio::time::Instant::now();
     loop {
         let time_request = async {
             sleep_until(next_request_allowed_at).await;
-            core.cluster_state.time_requested.notified().await;
+            core.cluster_state.time_update_requested.notified().await;
         };
         let is_commit_requested = tokio::select! {
             biased;
             () = time_request => true,
-            _ = ticks.tick() => false,
+            _ = ticker.tick() => false,
         };
         if is_commit_requested {
             next_request_allowed_at = tokio::time::Instant::now() + REQUESTED_COMMIT_INTERVAL_MIN;
@@ -83,19 +83,19 @@ pub(in crate::server) async fn maintain_cluster_time(core: Arc<ReplicaCore>) {
         {
             continue;
         }
-        let majority_ms = majority_time_ms(
+        let majority_clock_ms = majority_time_ms(
             &view.map,
             &core.cluster_state.heartbeats.lock(),
             now,
             core.heartbeat_timeouts.down_timeout,
         );
-        let Some(next_time_ms) =
-            majority_ms.and_then(|majority_ms| tracker.next_commit_time_ms(majority_ms, now))
+        let Some(next_time_ms) = majority_clock_ms
+            .and_then(|majority_clock_ms| tracker.next_commit_time_ms(majority_clock_ms, now))
         else {
             continue;
         };
         let clock_skew = Duration::from_millis(
-            majority_ms
+            majority_clock_ms
                 .unwrap_or(next_time_ms)
                 .saturating_sub(next_time_ms),
         );
@@ -161,8 +161,9 @@ fn majority_time_ms(
             .get(node)?
             .clock_reading
             .filter(|(clock_ms, _)| *clock_ms >= CLOCK_VALID_FROM_MS)?;
-        let age = now.saturating_duration_since(reported_at);
-        (age <= max_heartbeat_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
+        let reading_age = now.saturating_duration_since(reported_at);
+        (reading_age <= max_heartbeat_age)
+            .then(|| clock_ms.saturating_add(reading_age.as_millis() as u64))
     };
     let member_nodes = map
         .nodes
@@ -226,14 +227,14 @@ impl TimeTracker {
 
     /// Returns the next time to commit: the nodes' majority time, capped by the rate limit. Returns
     /// `None` if that would not advance cluster time.
-    fn next_commit_time_ms(&self, majority_ms: u64, now: Instant) -> Option<u64> {
+    fn next_commit_time_ms(&self, majority_clock_ms: u64, now: Instant) -> Option<u64> {
         let (latest_ms, observed_at) = self.latest_time?;
         let max_ms = if self.has_seen_live_advance {
             latest_ms.saturating_add(max_advance_ms(now.saturating_duration_since(observed_at)))
         } else {
             u64::MAX
         };
-        Some(majority_ms.min(max_ms)).filter(|next_ms| *next_ms > latest_ms)
+        Some(majority_clock_ms.min(max_ms)).filter(|next_ms| *next_ms > latest_ms)
     }
 }
 
@@ -264,14 +265,14 @@ mod tests {
     fn majority_time_of(clocks_ms: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
-        for (id, clock) in (1..).map(NodeId).zip(clocks_ms) {
+        for (id, clock_ms) in (1..).map(NodeId).zip(clocks_ms) {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             };
             map.nodes.insert(id, node);
-            let received_at = if clock.is_some() {
+            let received_at = if clock_ms.is_some() {
                 now - secs(2)
             } else {
                 now - secs(4)
@@ -286,7 +287,7 @@ mod tests {
                 disk_statuses: Vec::new(),
                 offline_disks: Vec::new(),
                 disk_metrics: Vec::new(),
-                clock_reading: Some((clock.unwrap_or(NOON_MS), received_at)),
+                clock_reading: Some((clock_ms.unwrap_or(NOON_MS), received_at)),
             };
             heartbeats.insert(id, heartbeat);
         }

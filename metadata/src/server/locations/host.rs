@@ -18,7 +18,7 @@ use crate::server::cluster::ClusterView;
 use crate::server::splits::{GroupFactory, GroupFactoryError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
@@ -78,16 +78,16 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
 
 /// Removes the groups that have moved away.
 async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFactory>) {
-    let metadata = Metadata::unconnected(&MetadataConfig {
+    let metadata = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
     // Resume removals that a restart interrupted.
     let mut removal_tasks = JoinSet::new();
     for group_id in core.groups.groups_pending_cleanup() {
-        removal_tasks.spawn(remove_group(
+        removal_tasks.spawn(stop_and_delete_group(
             Arc::clone(core),
             Arc::clone(factory),
             group_id,
@@ -108,12 +108,12 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
             .cluster_state
             .local_view()
             .ok()
-            .filter(|view| view.locations.is_some())
+            .filter(|view| view.group_locations.is_some())
         else {
             continue;
         };
         let is_hosted_elsewhere = |group: &Arc<RaftGroup>| {
-            let locations = view.locations.as_ref();
+            let locations = view.group_locations.as_ref();
             group.id.0 > 0
                 && locations
                     .is_some_and(|locations| locations.is_hosted_elsewhere(group.id, core.id))
@@ -122,7 +122,7 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
             // If the leader does not respond, keep the group and retry later.
             if let Ok(Some(membership_index)) = leave_if_not_member(core, &metadata, &group).await {
                 let (group_id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
-                removal_tasks.spawn(remove_group(
+                removal_tasks.spawn(stop_and_delete_group(
                     core,
                     factory,
                     group_id,
@@ -171,12 +171,12 @@ async fn leave_if_not_member(
         return Ok(None);
     }
     group.set_paused(true);
-    let membership_result = membership_index_if_removed(core, metadata, group.id).await;
-    match membership_result {
+    let removal_index_result = membership_index_if_removed(core, metadata, group.id).await;
+    match removal_index_result {
         Ok(Some(_)) => core.groups.remove(group.id.0),
         _ => group.set_paused(false),
     }
-    membership_result
+    removal_index_result
 }
 
 async fn membership_index_if_removed(
@@ -193,13 +193,13 @@ async fn membership_index_if_removed(
 /// Stops a group that has moved away, and deletes its data. `departed_group` holds the running
 /// group and the log index of the membership entry that excludes this replica. It is `None` when
 /// resuming a removal after a restart.
-async fn remove_group(
+async fn stop_and_delete_group(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
     group_id: MetaGroupId,
     departed_group: Option<(Arc<RaftGroup>, u64)>,
 ) {
-    let membership_index = match departed_group {
+    let membership_index_result = match departed_group {
         Some((group, membership_index)) => {
             group.stop().await;
             let tables = group.state_machine.tables();
@@ -212,7 +212,7 @@ async fn remove_group(
         }
         None => factory.departure_index(group_id),
     };
-    let removal_result = match membership_index {
+    let removal_result = match membership_index_result {
         Ok(membership_index) => factory.remove_group(group_id, membership_index).await,
         Err(error) => Err(error),
     };

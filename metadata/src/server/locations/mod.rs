@@ -48,9 +48,9 @@ pub(super) fn handle_unhosted_group_request(
 /// before others.
 fn pick_other_hosting_replica(core: &ReplicaCore, group_id: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster_state.local_view().ok()?;
-    let location = view.locations.as_ref()?.groups.get(&group_id)?;
+    let location = view.group_locations.as_ref()?.groups.get(&group_id)?;
     let other_ids = location
-        .replicas
+        .voter_ids
         .iter()
         .filter(|replica_id| **replica_id != core.id);
     let other_hosts: Vec<(u64, String)> = other_ids

@@ -19,25 +19,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{GroupLocations, GroupMove};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
-use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::client::{
+    GroupStatus, Metadata, MetadataClientOptions, MetadataError,
+};
 use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
 
 const MOVER_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between refreshes of the group locations while no move is in progress.
-const LOCATION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
+const LOCATION_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for a request to a group's leader, after which it is retried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between automatic moves, so that the replicas have capacity for client requests.
 const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub(in crate::server) async fn run_mover(core: Arc<ReplicaCore>) {
-    let metadata = Metadata::unconnected(&MetadataConfig {
+    let metadata = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
-    let (mut last_sync_at, mut idle_since, mut log_limiter) =
+    let (mut last_refresh_at, mut idle_since, mut log_limiter) =
         (None, Instant::now(), LogLimiter::default());
     let mut stalled_moves = StalledMoves::default();
     loop {
@@ -45,18 +47,18 @@ pub(in crate::server) async fn run_mover(core: Arc<ReplicaCore>) {
         let Ok(view) = core.cluster_state.local_view() else {
             continue;
         };
-        let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
-            (last_sync_at, idle_since, stalled_moves) =
+        let Some(locations) = view.group_locations.as_ref().filter(|_| core.is_leader(0)) else {
+            (last_refresh_at, idle_since, stalled_moves) =
                 (None, Instant::now(), StalledMoves::default());
             continue;
         };
         let result = if let Some(group_move) = &locations.current_move {
             idle_since = Instant::now();
             advance_move(&core, &metadata, group_move, &mut stalled_moves, idle_since).await
-        } else if last_sync_at
-            .is_none_or(|synced_at: Instant| synced_at.elapsed() >= LOCATION_SYNC_INTERVAL.scaled())
-        {
-            last_sync_at = Some(Instant::now());
+        } else if last_refresh_at.is_none_or(|refreshed_at: Instant| {
+            refreshed_at.elapsed() >= LOCATION_REFRESH_INTERVAL.scaled()
+        }) {
+            last_refresh_at = Some(Instant::now());
             update_recorded_locations(&core, &metadata, &view, locations).await
         } else if idle_since.elapsed() >= MOVE_COOLDOWN.scaled() {
             idle_since = Instant::now();
@@ -92,12 +94,12 @@ async fn advance_move(
     {
         let GroupMove {
             group,
-            from,
-            destination_replica: to,
+            source_replica,
+            destination_replica,
             ..
         } = *group_move;
         tracing::warn!(
-            %group, from, to, %reason,
+            %group, from = source_replica, to = destination_replica, %reason,
             "aborting the move of a metadata group: its next step has been rejected for ten minutes"
         );
         commit_ignoring_errors(core, ClusterCommand::CancelGroupMove).await;
@@ -113,8 +115,8 @@ async fn execute_next_step(
 ) -> Result<(), MetadataError> {
     let GroupMove {
         group,
-        from,
-        destination_replica: to,
+        source_replica,
+        destination_replica,
         ..
     } = *group_move;
     // `confirmed_members` returns `None` during a membership change. Try again later, once the
@@ -124,14 +126,14 @@ async fn execute_next_step(
     };
     match plan::next_step(&members, group_move) {
         MoveStep::AddReplica => {
-            let address = replica_address(core, to)?;
+            let address = replica_address(core, destination_replica)?;
             if !stalled_moves.was_last_step_rejected() {
-                tracing::info!(%group, from, to, "moving a metadata group");
+                tracing::info!(%group, from = source_replica, to = destination_replica, "moving a metadata group");
             }
             // The learner may take a long time to catch up with a large group. Stop waiting if the
             // move ends meanwhile, for example because it is cancelled.
             tokio::select! {
-                result = metadata.add_learner_to_group(group, to, address) => result?,
+                result = metadata.add_learner_to_group(group, destination_replica, address) => result?,
                 () = wait_until_move_ends(core, group_move) => return Ok(()),
             }
             // The membership may have changed while the learner caught up, so read it again. The
@@ -139,7 +141,7 @@ async fn execute_next_step(
             let latest_members = metadata
                 .confirmed_members(group)
                 .await?
-                .filter(|latest_members| latest_members.learners.contains(&to));
+                .filter(|latest_members| latest_members.learners.contains(&destination_replica));
             if let Some(latest_members) = latest_members.filter(|latest_members| {
                 plan::next_step(latest_members, group_move) == MoveStep::AddReplica
             }) && is_move_active(core, group_move)
@@ -148,15 +150,20 @@ async fn execute_next_step(
                     .change_voters_if_unchanged(
                         group,
                         latest_members.membership_index,
-                        Some(to),
-                        from,
+                        Some(destination_replica),
+                        source_replica,
                     )
                     .await?;
             }
         }
         MoveStep::RollBack => {
             metadata
-                .change_voters_if_unchanged(group, members.membership_index, None, to)
+                .change_voters_if_unchanged(
+                    group,
+                    members.membership_index,
+                    None,
+                    destination_replica,
+                )
                 .await?;
         }
         MoveStep::Finish => {
@@ -165,12 +172,12 @@ async fn execute_next_step(
                 voters = ?members.voters,
                 "finished the move of a metadata group"
             );
-            let (replicas, membership_index) = (members.voters, members.membership_index);
+            let (voters, membership_index) = (members.voters, members.membership_index);
             commit_ignoring_errors(
                 core,
                 ClusterCommand::GroupLocated {
                     group,
-                    voters: replicas,
+                    voters,
                     membership_index,
                 },
             )
@@ -195,7 +202,7 @@ fn replica_address(core: &ReplicaCore, replica_id: u64) -> Result<HostPort, Meta
 /// Returns whether the move is still in progress and this replica still leads group 0.
 fn is_move_active(core: &ReplicaCore, group_move: &GroupMove) -> bool {
     let is_same_move = |view: Arc<ClusterView>| {
-        view.locations
+        view.group_locations
             .as_ref()
             .and_then(|locations| locations.current_move.as_ref())
             == Some(group_move)
@@ -218,8 +225,8 @@ async fn update_recorded_locations(
     locations: &GroupLocations,
 ) -> Result<(), MetadataError> {
     let mut result = Ok(());
-    for group_id in view.overview.object_groups.iter().copied() {
-        let members = match metadata.confirmed_members(group_id).await {
+    for group in view.overview.object_groups.iter().copied() {
+        let members = match metadata.confirmed_members(group).await {
             Ok(Some(members)) => members,
             Ok(None) => continue,
             Err(error) => {
@@ -229,15 +236,15 @@ async fn update_recorded_locations(
         };
         if locations
             .groups
-            .get(&group_id)
-            .is_none_or(|location| location.replicas != members.voters)
+            .get(&group)
+            .is_none_or(|location| location.voter_ids != members.voters)
         {
-            let (replicas, membership_index) = (members.voters, members.membership_index);
+            let (voters, membership_index) = (members.voters, members.membership_index);
             commit_ignoring_errors(
                 core,
                 ClusterCommand::GroupLocated {
-                    group: group_id,
-                    voters: replicas,
+                    group,
+                    voters,
                     membership_index,
                 },
             )
@@ -260,7 +267,10 @@ async fn start_move_if_unbalanced(
         .object_groups
         .iter()
         .all(|group| locations.groups.contains_key(group));
-    if !locations.is_auto_spread_enabled || !has_all_locations || view.splits.current.is_some() {
+    if !locations.is_auto_spread_enabled
+        || !has_all_locations
+        || view.splits.current_split.is_some()
+    {
         return Ok(());
     }
     let status = metadata.status().await?;
@@ -268,8 +278,8 @@ async fn start_move_if_unbalanced(
     let purged_index = status
         .group_status(MetaGroupId(0))
         .map_or(0, |group_status| group_status.purged_index);
-    let has_caught_up_with_group_0 = |groups: &[GroupStatus]| {
-        groups.iter().any(|group_status| {
+    let has_caught_up_with_group_0 = |group_statuses: &[GroupStatus]| {
+        group_statuses.iter().any(|group_status| {
             group_status.group.0 == 0
                 && group_status.applied_index >= purged_index
                 && !group_status.voters.is_empty()
@@ -286,13 +296,15 @@ async fn start_move_if_unbalanced(
         .map(|(_, replica)| replica.replica_id)
         .filter(is_eligible)
         .collect();
-    if let Some((group, from, to)) = plan::next_move(&locations.groups, &eligible_replicas) {
+    if let Some((group, source_replica, destination_replica)) =
+        plan::next_move(&locations.groups, &eligible_replicas)
+    {
         commit_ignoring_errors(
             core,
             ClusterCommand::MoveGroup {
                 group,
-                from,
-                destination_replica: to,
+                source_replica,
+                destination_replica,
             },
         )
         .await;
@@ -312,15 +324,15 @@ async fn commit_ignoring_errors(core: &ReplicaCore, command: ClusterCommand) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use std::collections::BTreeMap;
     use tokio::time::{sleep, timeout};
 
-    fn locations(core: &ReplicaCore) -> GroupLocations {
+    fn current_locations(core: &ReplicaCore) -> GroupLocations {
         core.cluster_state
             .local_view()
             .unwrap()
-            .locations
+            .group_locations
             .clone()
             .unwrap_or_default()
     }
@@ -329,11 +341,12 @@ mod tests {
     async fn move_to_unresponsive_replica_is_aborted_after_ten_minutes() {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let server_1 = start(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
-        let server_2 = start(2, &replica_addresses, dir.path()).await;
-        let (core, group_id) = (&server_1.core, MetaGroupId(1));
-        let cluster_key = core.link_identity.key.clone();
-        let metadata = Metadata::unconnected(&MetadataConfig::new(
+        let server_1 =
+            start_test_replica(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
+        let server_2 = start_test_replica(2, &replica_addresses, dir.path()).await;
+        let (core, group) = (&server_1.core, MetaGroupId(1));
+        let cluster_key = core.link_identity.cluster_key.clone();
+        let metadata = Metadata::unconnected(&MetadataClientOptions::new(
             core.hello.cluster,
             cluster_key,
             vec![replica_addresses[&1]],
@@ -351,20 +364,20 @@ mod tests {
                 commit_ignoring_errors(
                     core,
                     ClusterCommand::MoveGroup {
-                        group: group_id,
-                        from: 1,
+                        group,
+                        source_replica: 1,
                         destination_replica: 2,
                     },
                 )
                 .await;
-                match locations(core).current_move {
+                match current_locations(core).current_move {
                     Some(group_move) => break group_move,
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
             let (mut stalled_moves, started_at, mut elapsed_minutes) =
                 (StalledMoves::default(), Instant::now(), 0u32);
-            while locations(core).current_move.as_ref() == Some(&group_move) {
+            while current_locations(core).current_move.as_ref() == Some(&group_move) {
                 let now = started_at + elapsed_minutes * Duration::from_secs(60);
                 let _step_result =
                     advance_move(core, &metadata, &group_move, &mut stalled_moves, now).await;
@@ -372,7 +385,7 @@ mod tests {
             }
             // The server's background mover task, which runs on the real clock, completes the
             // rollback.
-            while locations(core).current_move.is_some() {
+            while current_locations(core).current_move.is_some() {
                 sleep(POLL_INTERVAL).await;
             }
             elapsed_minutes
@@ -380,7 +393,7 @@ mod tests {
         let elapsed_minutes = timeout(TIMEOUT, scenario).await.unwrap();
         assert!(elapsed_minutes > 10, "after {elapsed_minutes} minutes");
         assert_eq!(
-            locations(core).groups[&group_id].replicas,
+            current_locations(core).groups[&group].voter_ids,
             BTreeSet::from([1])
         );
         server_1.shutdown().await;

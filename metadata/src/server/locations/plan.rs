@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::api::cluster::{GroupLocation, GroupMove};
-use tenfour_metadata_client::net::Members;
+use tenfour_metadata_client::net::ConfirmedMembers;
 use tenfour_types::MetaGroupId;
 
 /// The next step of a move.
@@ -18,15 +18,16 @@ pub(super) enum MoveStep {
 
 /// Derives the next step of a move from the group's current membership, without any memory of
 /// earlier steps.
-pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
+pub(super) fn next_step(members: &ConfirmedMembers, group_move: &GroupMove) -> MoveStep {
     let GroupMove {
-        from,
-        destination_replica: to,
+        source_replica,
+        destination_replica,
         is_cancelled,
         ..
     } = group_move;
-    let can_continue = members.voters.contains(from) && !members.voters.contains(to);
-    match (can_continue, members.learners.contains(to)) {
+    let can_continue =
+        members.voters.contains(source_replica) && !members.voters.contains(destination_replica);
+    match (can_continue, members.learners.contains(destination_replica)) {
         (true, _) if !is_cancelled => MoveStep::AddReplica,
         // The move was cancelled, or the old replica has left the group for another reason.
         (_, true) => MoveStep::RollBack,
@@ -44,7 +45,7 @@ pub(super) fn next_move(
     let hosted_group_count = |replica_id: u64| {
         group_locations
             .values()
-            .filter(|location| location.replicas.contains(&replica_id))
+            .filter(|location| location.voter_ids.contains(&replica_id))
             .count()
     };
     let mut replicas_by_load: Vec<(usize, u64)> = eligible_replicas
@@ -59,7 +60,8 @@ pub(super) fn next_move(
             .take_while(|(source_load, _)| *source_load > destination_load + 1)
         {
             let may_move = |location: &GroupLocation| {
-                location.replicas.contains(source_id) && !location.replicas.contains(destination_id)
+                location.voter_ids.contains(source_id)
+                    && !location.voter_ids.contains(destination_id)
             };
             if let Some((group_id, _)) = group_locations
                 .iter()
@@ -98,12 +100,12 @@ mod tests {
             added_id: Option<u64>,
             removed_id: u64,
         },
-        Finish(Members),
+        Finish(ConfirmedMembers),
     }
 
     struct MoveSimulation {
         cluster_table: MemoryTable,
-        members: Members,
+        members: ConfirmedMembers,
     }
 
     impl MoveSimulation {
@@ -134,23 +136,23 @@ mod tests {
         fn next_request(&self) -> Option<DelayedRequest> {
             let (group_move, members) = (self.current_move()?, self.members.clone());
             let GroupMove {
-                from,
-                destination_replica: to,
+                source_replica,
+                destination_replica,
                 ..
             } = group_move;
             Some(match next_step(&members, &group_move) {
-                MoveStep::AddReplica if !members.learners.contains(&to) => {
+                MoveStep::AddReplica if !members.learners.contains(&destination_replica) => {
                     DelayedRequest::AddLearner(group_move)
                 }
                 MoveStep::AddReplica => DelayedRequest::ChangeVoters {
                     membership_index: members.membership_index,
-                    added_id: Some(to),
-                    removed_id: from,
+                    added_id: Some(destination_replica),
+                    removed_id: source_replica,
                 },
                 MoveStep::RollBack => DelayedRequest::ChangeVoters {
                     membership_index: members.membership_index,
                     added_id: None,
-                    removed_id: to,
+                    removed_id: destination_replica,
                 },
                 MoveStep::Finish => DelayedRequest::Finish(members),
             })
@@ -159,32 +161,32 @@ mod tests {
         fn apply_request(&mut self, request: DelayedRequest) {
             match request {
                 DelayedRequest::AddLearner(GroupMove {
-                    destination_replica: to,
+                    destination_replica,
                     ..
-                }) if !self.members.contains(to) => {
-                    self.members.learners.insert(to);
+                }) if !self.members.contains(destination_replica) => {
+                    self.members.learners.insert(destination_replica);
                     self.members.membership_index += 1;
                 }
                 DelayedRequest::ChangeVoters {
                     membership_index,
-                    added_id: added,
-                    removed_id: removed,
+                    added_id,
+                    removed_id,
                 } if membership_index == self.members.membership_index => {
-                    self.members.voters.remove(&removed);
-                    self.members.voters.extend(added);
+                    self.members.voters.remove(&removed_id);
+                    self.members.voters.extend(added_id);
                     self.members
                         .learners
-                        .retain(|learner| *learner != removed && Some(*learner) != added);
+                        .retain(|learner| *learner != removed_id && Some(*learner) != added_id);
                     self.members.membership_index += 1;
                 }
-                DelayedRequest::Finish(Members {
+                DelayedRequest::Finish(ConfirmedMembers {
                     membership_index,
-                    voters: replicas,
+                    voters,
                     ..
                 }) => {
                     self.apply_command(&ClusterCommand::GroupLocated {
                         group: MetaGroupId(1),
-                        voters: replicas,
+                        voters,
                         membership_index,
                     });
                 }
@@ -202,11 +204,12 @@ mod tests {
             for _ in 0..200 {
                 match rng.random_range(0..10) {
                     0 => {
-                        let [from, to] = [(); 2].map(|()| rng.random_range(1..=5));
+                        let [source_replica, destination_replica] =
+                            [(); 2].map(|()| rng.random_range(1..=5));
                         simulation.apply_command(&ClusterCommand::MoveGroup {
                             group: MetaGroupId(1),
-                            from,
-                            destination_replica: to,
+                            source_replica,
+                            destination_replica,
                         });
                     }
                     1 if rng.random_ratio(1, 4) => {
@@ -235,7 +238,7 @@ mod tests {
             let recorded_replicas = recorded_locations
                 .groups
                 .get(&MetaGroupId(1))
-                .map(|location| &location.replicas);
+                .map(|location| &location.voter_ids);
             assert!(
                 recorded_replicas.is_none_or(|recorded_replicas| *recorded_replicas == simulation.members.voters),
                 "seed {seed}"
@@ -243,9 +246,9 @@ mod tests {
         }
     }
 
-    fn make_members(voter_ids: &[u64], learner_ids: &[u64]) -> Members {
+    fn make_members(voter_ids: &[u64], learner_ids: &[u64]) -> ConfirmedMembers {
         let to_set = |ids: &[u64]| ids.iter().copied().collect();
-        Members {
+        ConfirmedMembers {
             membership_index: 9,
             voters: to_set(voter_ids),
             learners: to_set(learner_ids),
@@ -256,7 +259,7 @@ mod tests {
     fn move_resumes_from_any_membership() {
         let active_move = GroupMove {
             group: MetaGroupId(2),
-            from: 1,
+            source_replica: 1,
             destination_replica: 4,
             is_cancelled: false,
         };
@@ -264,7 +267,7 @@ mod tests {
             is_cancelled: true,
             ..active_move.clone()
         };
-        for (membership, step_if_active, step_if_cancelled) in [
+        for (members, step_if_active, step_if_cancelled) in [
             (
                 make_members(&[1, 2, 3], &[]),
                 MoveStep::AddReplica,
@@ -299,11 +302,11 @@ mod tests {
         ] {
             assert_eq!(
                 (
-                    next_step(&membership, &active_move),
-                    next_step(&membership, &cancelled_move)
+                    next_step(&members, &active_move),
+                    next_step(&members, &cancelled_move)
                 ),
                 (step_if_active, step_if_cancelled),
-                "{membership:?}"
+                "{members:?}"
             );
         }
     }
@@ -313,7 +316,7 @@ mod tests {
         for (replica_count, total_group_count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
             let replica_ids: BTreeSet<u64> = (1..=replica_count).collect();
             let initial_location = || GroupLocation {
-                replicas: [1, 2, 3].into(),
+                voter_ids: [1, 2, 3].into(),
                 membership_index: 1,
             };
             let mut group_locations: BTreeMap<_, _> = (1..=total_group_count)
@@ -321,7 +324,7 @@ mod tests {
                 .collect();
             let mut move_count = 0;
             while let Some((group_id, from, to)) = next_move(&group_locations, &replica_ids) {
-                let replicas = &mut group_locations.get_mut(&group_id).unwrap().replicas;
+                let replicas = &mut group_locations.get_mut(&group_id).unwrap().voter_ids;
                 assert!(replicas.remove(&from) && replicas.insert(to));
                 move_count += 1;
                 assert!(
@@ -332,7 +335,7 @@ mod tests {
             let hosted_group_count = |replica_id: &u64| {
                 group_locations
                     .values()
-                    .filter(|location| location.replicas.contains(replica_id))
+                    .filter(|location| location.voter_ids.contains(replica_id))
                     .count()
             };
             let (min_load, max_load) = (
@@ -347,7 +350,7 @@ mod tests {
             assert!(
                 group_locations
                     .values()
-                    .all(|group| group.replicas.len() == 3)
+                    .all(|group| group.voter_ids.len() == 3)
             );
         }
     }

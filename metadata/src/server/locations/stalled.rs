@@ -28,7 +28,7 @@ pub(super) struct StalledMoves {
     /// The move whose steps are being rejected, and when the current run of rejections started.
     rejected_move: Option<(GroupMove, Instant)>,
     /// The time of the last aborted move to each replica, by replica id.
-    aborted_destinations: BTreeMap<u64, Instant>,
+    aborted_at_by_destination: BTreeMap<u64, Instant>,
 }
 
 impl StalledMoves {
@@ -52,7 +52,7 @@ impl StalledMoves {
         let should_abort =
             now.saturating_duration_since(first_rejected_at) >= ABORT_TIMEOUT.scaled();
         if should_abort {
-            self.aborted_destinations
+            self.aborted_at_by_destination
                 .insert(group_move.destination_replica, now);
         }
         should_abort
@@ -64,7 +64,7 @@ impl StalledMoves {
 
     /// Returns whether automatic moves should avoid `replica_id`.
     pub(super) fn should_avoid_destination(&self, replica_id: u64, now: Instant) -> bool {
-        let aborted_at = self.aborted_destinations.get(&replica_id);
+        let aborted_at = self.aborted_at_by_destination.get(&replica_id);
         aborted_at.is_some_and(|aborted_at| {
             now.saturating_duration_since(*aborted_at) < DESTINATION_AVOIDANCE_PERIOD.scaled()
         })
@@ -81,7 +81,7 @@ mod tests {
     fn move_to(replica_id: u64) -> GroupMove {
         GroupMove {
             group: MetaGroupId(1),
-            from: 1,
+            source_replica: 1,
             destination_replica: replica_id,
             is_cancelled: false,
         }

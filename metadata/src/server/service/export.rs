@@ -65,7 +65,7 @@ pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
         Some(ExportRequest::TrimChangeLog(last_log_index)) => {
             let tables = request
                 .core
-                .hosted_group(request.frame.group)
+                .hosted_group(request.frame.group_id)
                 .map(|group| group.state_machine.tables());
             // Ignore errors. The next trim request removes any change log entries that this one
             // leaves behind.
@@ -82,7 +82,7 @@ pub(in crate::server) async fn serve_export_request(request: InboundRequest) {
 
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
 async fn start_export_on_leader(request: InboundRequest) {
-    let (core, group_id) = (Arc::clone(&request.core), request.frame.group);
+    let (core, group_id) = (Arc::clone(&request.core), request.frame.group_id);
     let Some(raft_group) = core.hosted_group(group_id) else {
         return;
     };
@@ -91,8 +91,10 @@ async fn start_export_on_leader(request: InboundRequest) {
         tokio::time::timeout(FRESHNESS_TIMEOUT.scaled(), leadership_check).await,
         Ok(Ok(_))
     ) {
-        let leader = core.leader_of(group_id).filter(|(id, _)| *id != core.id);
-        return request.respond_with_error(&RequestError::NotLeader(leader));
+        let leader_id_and_address = core
+            .leader_id_and_address(group_id)
+            .filter(|(id, _)| *id != core.id);
+        return request.respond_with_error(&RequestError::NotLeader(leader_id_and_address));
     }
     let state_machine = raft_group.state_machine.clone();
     let freeze_task = tokio::task::spawn_blocking(move || {
@@ -109,7 +111,7 @@ async fn start_export_on_leader(request: InboundRequest) {
         ))
     });
     match freeze_task.await {
-        Ok(Ok(snapshot)) => stream_export(request, snapshot).await,
+        Ok(Ok(snapshot)) => register_and_serve_export(request, snapshot).await,
         Ok(Err(error)) => request.reject(error.to_string()),
         Err(error) => request.reject(error.to_string()),
     }
@@ -118,15 +120,19 @@ async fn start_export_on_leader(request: InboundRequest) {
 /// Like `start_export_on_leader`, but followers can serve it too, once they have applied
 /// `options.min_applied_index`. Only for groups 1..n.
 async fn start_export_with_options(request: InboundRequest, options: ExportOptions) {
-    let (core, group_id) = (Arc::clone(&request.core), request.frame.group);
+    let (core, group_id) = (Arc::clone(&request.core), request.frame.group_id);
     let Some(raft_group) = core.hosted_group(group_id).filter(|_| group_id != 0) else {
         return request.reject("this replica does not host that metadata group");
     };
-    if !options.allow_leader && core.leader_of(group_id).is_none_or(|(id, _)| id == core.id) {
+    if !options.allow_leader
+        && core
+            .leader_id_and_address(group_id)
+            .is_none_or(|(id, _)| id == core.id)
+    {
         return request.reject("the export must be served by a follower, but this replica is the group's leader or does not know the leader");
     }
     let state_machine = raft_group.state_machine.clone();
-    let mut applied_index_rx = state_machine.subscribe_applied();
+    let mut applied_index_rx = state_machine.subscribe_applied_index();
     let catch_up_future =
         applied_index_rx.wait_for(|applied_index| *applied_index >= options.min_applied_index);
     if !matches!(
@@ -161,7 +167,7 @@ async fn start_export_with_options(request: InboundRequest, options: ExportOptio
         Ok::<_, TableError>(stream.map(|stream| (stream, applied_index, fence_number)))
     });
     match freeze_task.await {
-        Ok(Ok(Some(snapshot))) => stream_export(request, snapshot).await,
+        Ok(Ok(Some(snapshot))) => register_and_serve_export(request, snapshot).await,
         Ok(Ok(None)) => request.respond(&ExportStarted::CHANGE_LOG_INCOMPLETE),
         Ok(Err(error)) => request.reject(error.to_string()),
         Err(error) => request.reject(error.to_string()),
@@ -169,7 +175,7 @@ async fn start_export_with_options(request: InboundRequest, options: ExportOptio
 }
 
 /// Responds with the export's id, applied index and last fence number, then serves its chunks.
-async fn stream_export(
+async fn register_and_serve_export(
     request: InboundRequest,
     (mut stream, applied_index, fence_number): (SnapshotStream, u64, u64),
 ) {
@@ -231,12 +237,12 @@ impl Drop for ExportRegistration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use std::collections::BTreeMap;
     use std::io::ErrorKind;
     use std::time::Instant;
     use tenfour_metadata_client::net::{
-        Connection, ExpectedPeer, Frame, FrameKind, Hello, Identity, Link, Role,
+        Connection, ExpectedPeer, Frame, FrameKind, Hello, Link, LocalIdentity, Role,
     };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
@@ -257,9 +263,9 @@ mod tests {
     async fn export_ends_when_its_connection_closes() {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &replica_addresses, dir.path()).await;
+        let server = start_test_replica(1, &replica_addresses, dir.path()).await;
         let hello = Hello::new(ClusterId([1; 16]), Role::Client);
-        let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
+        let identity = LocalIdentity::new(ClusterKey::from_bytes([7; 32]), hello);
         let link = Link::new(replica_addresses[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.open_dedicated_connection().await.unwrap();
         let test_started_at = Instant::now();

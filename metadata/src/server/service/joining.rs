@@ -11,7 +11,9 @@ use crate::server::ReplicaCore;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
-use tenfour_metadata_client::client::{ConfigScope, Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::client::{
+    ConfigScope, Metadata, MetadataClientOptions, MetadataError,
+};
 use tenfour_metadata_client::net::{ConnectionKeys, FrameKind};
 use tenfour_rdma::handshake::Session;
 use tenfour_types::Scaled;
@@ -43,7 +45,7 @@ pub(super) async fn serve_join_request(
     session: Session,
     token_id: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frame_reader) = ConnectionKeys::always_encrypted(session, &mut stream)
+    let (outbox, mut frame_reader) = ConnectionKeys::derive_unconditionally(session, &mut stream)
         .await?
         .split_stream(stream);
     let join_exchange = async {
@@ -52,7 +54,7 @@ pub(super) async fn serve_join_request(
             .filter(|frame| frame.kind == FrameKind::Join)
             .ok_or(ConnectionError::NotAJoinRequest)?;
         match build_join_response(core, token_id, request.body.to_vec()).await {
-            Ok(payload) => {
+            Ok(response_body) => {
                 tracing::info!(
                     token = format!("{token_id:016x}"),
                     "sent the cluster configuration to a joining machine"
@@ -61,7 +63,7 @@ pub(super) async fn serve_join_request(
                     &outbox,
                     request.request_id,
                     0,
-                    &payload,
+                    &response_body,
                     &RequestError::response_too_large(),
                 );
             }
@@ -73,7 +75,7 @@ pub(super) async fn serve_join_request(
                     "rejected a join request"
                 );
                 outbox.enqueue(|out| {
-                    RequestError::Rejected(reason).write(out, request.request_id, 0)
+                    RequestError::Rejected(reason).write_frame(out, request.request_id, 0)
                 });
             }
         }
@@ -112,9 +114,9 @@ async fn build_join_response(
         .join_handler
         .clone()
         .ok_or(JoinResponseError::Disabled)?;
-    let (cluster_id, cluster_key) = (core.hello.cluster, core.link_identity.key.clone());
+    let (cluster_id, cluster_key) = (core.hello.cluster, core.link_identity.cluster_key.clone());
     let metadata = Metadata::unconnected_with_scope(
-        &MetadataConfig::new(cluster_id, cluster_key, core.replica_addresses()),
+        &MetadataClientOptions::new(cluster_id, cluster_key, core.replica_addresses()),
         ConfigScope::Full,
     );
     // Fetch the latest configuration, since this replica's copy may not yet show that the token was

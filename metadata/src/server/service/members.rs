@@ -20,7 +20,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{LinkError, Members, MembersRequest, VersionedMembers};
+use tenfour_metadata_client::net::{ConfirmedMembers, LinkError, MembersRequest, VersionedMembers};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -99,7 +99,7 @@ pub(in crate::server) async fn handle_members_request(request: &InboundRequest) 
     let Some(members_request) = request.frame.decode::<MembersRequest>() else {
         return request.reject("failed to decode the membership change request");
     };
-    let Some(group) = request.core.hosted_group(request.frame.group) else {
+    let Some(group) = request.core.hosted_group(request.frame.group_id) else {
         return;
     };
     let group = &*group;
@@ -114,7 +114,8 @@ pub(in crate::server) async fn handle_members_request(request: &InboundRequest) 
         _ => {}
     }
     // Only the leader validates changes: a follower's membership may be stale.
-    let not_leader_error = || RequestError::NotLeader(request.core.leader_of(request.frame.group));
+    let not_leader_error =
+        || RequestError::NotLeader(request.core.leader_id_and_address(request.frame.group_id));
     if !is_leader(group) {
         return request.respond_with_error(&not_leader_error());
     }
@@ -135,21 +136,21 @@ pub(in crate::server) async fn handle_members_request(request: &InboundRequest) 
 }
 
 /// Responds with the current membership, read linearizably.
-pub(in crate::server) async fn handle_confirm_members(request: &InboundRequest) {
-    let Some(group) = request.core.hosted_group(request.frame.group) else {
+pub(in crate::server) async fn handle_confirm_members_request(request: &InboundRequest) {
+    let Some(group) = request.core.hosted_group(request.frame.group_id) else {
         return;
     };
-    match confirmed_members(&group).await {
+    match read_confirmed_members(&group).await {
         Ok(members) => request.respond(&members),
         Err(()) => request.respond_with_error(&RequestError::NotLeader(
-            request.core.leader_of(request.frame.group),
+            request.core.leader_id_and_address(request.frame.group_id),
         )),
     }
 }
 
 /// Returns the membership as confirmed by a majority, or `None` during a change. Fails if this
 /// replica is not the leader.
-async fn confirmed_members(group: &RaftGroup) -> Result<Option<Members>, ()> {
+async fn read_confirmed_members(group: &RaftGroup) -> Result<Option<ConfirmedMembers>, ()> {
     let read_committed_membership = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
         // Query openraft's core task directly, because its metrics may lag behind the entries
@@ -177,7 +178,7 @@ async fn confirmed_members(group: &RaftGroup) -> Result<Option<Members>, ()> {
         return Ok(None);
     };
     let learners = membership.learner_ids().collect();
-    let to_members = |log_id: LogId| Members {
+    let to_members = |log_id: LogId| ConfirmedMembers {
         membership_index: log_id.index,
         voters: voters.clone(),
         learners,
@@ -199,11 +200,11 @@ async fn apply_membership_change(
             let learner = validate_new_member(core, group, id, &address).await?;
             add_learner_and_wait(group, id, learner).await
         }
-        MembersRequest::SetVoters(voters) => set_voters(core, group, voters).await,
+        MembersRequest::SetVoters(voters) => set_voters_without_learners(core, group, voters).await,
         MembersRequest::ChangeVoters {
             added_voter,
-            removed_replica: removed_ids,
-        } => change_voters(core, group, added_voter, removed_ids.into_iter().collect()).await,
+            removed_replica: removed_id,
+        } => change_voters(core, group, added_voter, removed_id.into_iter().collect()).await,
         MembersRequest::ChangeVotersIfUnchanged {
             membership_index: expected_index,
             added_voter,
@@ -284,7 +285,7 @@ async fn change_members(
     .await
 }
 
-async fn set_voters(
+async fn set_voters_without_learners(
     core: &ReplicaCore,
     group: &RaftGroup,
     voter_ids: BTreeSet<u64>,
@@ -399,7 +400,7 @@ async fn apply_replacement(
 fn allows_partial_group_hosting(core: &ReplicaCore) -> bool {
     core.cluster_state
         .local_view()
-        .is_ok_and(|view| view.locations.is_some())
+        .is_ok_and(|view| view.group_locations.is_some())
 }
 
 /// Adds a learner and waits until it has caught up. An existing learner is not added again, because
@@ -426,7 +427,7 @@ async fn add_learner_and_wait(
         }
         // Query openraft's core task directly, because its metrics may not show the new learner
         // yet.
-        let added_log_id = group
+        let learner_added_log_id = group
             .raft
             .with_raft_state(|state| *state.membership_state.effective().log_id())
             .await?;
@@ -437,13 +438,11 @@ async fn add_learner_and_wait(
             let Some(matched_log_id) = replication_progress.get(&learner_id) else {
                 // Either the metrics do not show the learner yet, or it has since been removed.
                 // Stop waiting only in the latter case.
-                return *metrics.membership_config.log_id() >= added_log_id;
+                return *metrics.membership_config.log_id() >= learner_added_log_id;
             };
             let last_index = metrics.last_log_index.unwrap_or(0);
-            *matched_log_id >= added_log_id
-                && matched_log_id.is_some_and(|matched_log_id| {
-                    matched_log_id.index + max_lag_entries >= last_index
-                })
+            *matched_log_id >= learner_added_log_id
+                && matched_log_id.is_some_and(|log_id| log_id.index + max_lag_entries >= last_index)
         };
         let wait_result = group
             .raft
@@ -480,13 +479,13 @@ enum MemberError {
         "metadata replica {0} is not a cluster member, and no member has its address: add it with \
          `tenfour admin replica`"
     )]
-    UnknownAddress(u64),
+    NoMemberAtAddress(u64),
     #[error(
         "metadata replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty"
     )]
     Removed(u64),
     #[error("found replica {actual_id} at {address}, expected replica {id}")]
-    WrongReplica {
+    UnexpectedReplicaId {
         id: u64,
         actual_id: u64,
         address: HostPort,
@@ -506,7 +505,7 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the member that the new replica `id` replaces. That member has lost its store, and the new
+/// Finds the member that the new replica `new_replica_id` replaces. That member has lost its store, and the new
 /// replica now responds at its address. Returns `None` if the group needs no change.
 ///
 /// Several replicas may lose their stores at the same time and choose the same new id. Group 0
@@ -517,64 +516,65 @@ impl From<MemberError> for RequestError {
 async fn find_replacement(
     core: &ReplicaCore,
     group: &RaftGroup,
-    id: u64,
+    new_replica_id: u64,
 ) -> Result<Option<MemberReplacement>, MemberError> {
-    let responses = find_members_answering_as(core, group, id).await;
-    let is_object_metadata_group = group.id != MetaGroupId(0);
-    let incarnation_in_group_zero = core.member(id).map(|member| member.incarnation);
-    if is_object_metadata_group && incarnation_in_group_zero.is_none() {
+    let member_greetings = find_members_answering_as(core, group, new_replica_id).await;
+    let is_object_group = group.id != MetaGroupId(0);
+    let incarnation_in_group_zero = core.member(new_replica_id).map(|member| member.incarnation);
+    if is_object_group && incarnation_in_group_zero.is_none() {
         return Err(MemberError::NotMemberOfGroupZero {
-            id,
+            id: new_replica_id,
             reporter_id: core.id,
         });
     }
-    let is_admitted = |response: &PeerGreeting| {
-        incarnation_in_group_zero.is_none_or(|incarnation| incarnation == response.incarnation)
+    let is_admitted = |greeting: &PeerGreeting| {
+        incarnation_in_group_zero.is_none_or(|incarnation| incarnation == greeting.incarnation)
     };
-    let responses_at_foreign_addresses =
-        || responses.iter().filter(|(member_id, ..)| *member_id != id);
-    let Some((_, lost_member, new_member)) =
-        responses_at_foreign_addresses().find(|(.., response)| is_admitted(response))
-    else {
-        let response_at_own_address = responses
+    let greetings_at_other_members = || {
+        member_greetings
             .iter()
-            .find(|(member_id, _, response)| *member_id == id && is_admitted(response));
-        return if responses_at_foreign_addresses().next().is_some() {
-            Err(MemberError::IdInUse(id))
-        } else if (is_object_metadata_group && allows_partial_group_hosting(core))
+            .filter(|(member_id, ..)| *member_id != new_replica_id)
+    };
+    let Some((_, lost_member, new_replica_greeting)) =
+        greetings_at_other_members().find(|(.., greeting)| is_admitted(greeting))
+    else {
+        let greeting_at_own_address = member_greetings
+            .iter()
+            .find(|(member_id, _, greeting)| *member_id == new_replica_id && is_admitted(greeting));
+        return if greetings_at_other_members().next().is_some() {
+            Err(MemberError::IdInUse(new_replica_id))
+        } else if (is_object_group && allows_partial_group_hosting(core))
             || current_voter_sets(group)
                 .iter()
-                .any(|voters| voters.contains(&id))
+                .any(|voters| voters.contains(&new_replica_id))
         {
             // Either the new replica is already a voter, or the lost replica did not host this
             // group.
             Ok(None)
-        } else if let Some((_, replica, _)) =
-            response_at_own_address.filter(|_| is_object_metadata_group)
-        {
+        } else if let Some((_, replica, _)) = greeting_at_own_address.filter(|_| is_object_group) {
             Ok(Some(MemberReplacement {
                 new_replica: replica.clone(),
                 lost_member_ids: BTreeSet::new(),
             }))
         } else {
-            Err(MemberError::UnknownAddress(id))
+            Err(MemberError::NoMemberAtAddress(new_replica_id))
         };
     };
-    let already_lists_itself_as_member = new_member
+    let already_lists_itself_as_member = new_replica_greeting
         .greeting
-        .members
+        .member_ids_and_incarnations
         .iter()
-        .any(|(member_id, _)| *member_id == id);
+        .any(|(member_id, _)| *member_id == new_replica_id);
     if incarnation_in_group_zero.is_none() && already_lists_itself_as_member {
-        return Err(MemberError::Removed(id));
+        return Err(MemberError::Removed(new_replica_id));
     }
     let replica = Replica {
         address: lost_member.address.clone(),
-        incarnation: new_member.incarnation,
+        incarnation: new_replica_greeting.incarnation,
     };
-    let matching_responses = responses_at_foreign_addresses()
-        .filter(|(.., response)| response.incarnation == new_member.incarnation);
-    let lost_member_ids = matching_responses
+    let same_incarnation_greetings = greetings_at_other_members()
+        .filter(|(.., greeting)| greeting.incarnation == new_replica_greeting.incarnation);
+    let lost_member_ids = same_incarnation_greetings
         .map(|(member_id, ..)| *member_id)
         .collect();
     Ok(Some(MemberReplacement {
@@ -605,11 +605,11 @@ async fn find_members_answering_as(
     members.extend(core.member(replica_id).map(|replica| (replica_id, replica)));
     members.remove(&core.id);
     let greeting_futures = members.into_iter().map(|(member_id, replica)| async move {
-        let response =
+        let peer_greeting =
             greeting::fetch_greeting(&core.link_identity, &replica.address.parse().ok()?)
                 .await
                 .ok()?;
-        (response.id == replica_id).then_some((member_id, replica, response))
+        (peer_greeting.replica_id == replica_id).then_some((member_id, replica, peer_greeting))
     });
     join_all(greeting_futures)
         .await
@@ -623,11 +623,11 @@ async fn identify_and_validate_replica(
     expected_id: u64,
     address: &HostPort,
 ) -> Result<Replica, MemberError> {
-    let response = greeting::fetch_greeting(&core.link_identity, address).await?;
-    if response.id != expected_id {
-        return Err(MemberError::WrongReplica {
+    let peer_greeting = greeting::fetch_greeting(&core.link_identity, address).await?;
+    if peer_greeting.replica_id != expected_id {
+        return Err(MemberError::UnexpectedReplicaId {
             id: expected_id,
-            actual_id: response.id,
+            actual_id: peer_greeting.replica_id,
             address: address.clone(),
         });
     }
@@ -638,7 +638,7 @@ async fn identify_and_validate_replica(
         .local_view()
         .map_or(0, |view| view.overview.object_groups.len());
     let (replica_group_count, cluster_group_count) = (
-        response.greeting.index_group_count,
+        peer_greeting.greeting.object_group_count,
         core.startup_object_groups().count().max(known_group_count),
     );
     if usize::from(replica_group_count) > cluster_group_count {
@@ -649,17 +649,17 @@ async fn identify_and_validate_replica(
     }
     Ok(Replica {
         address: address.to_string(),
-        incarnation: response.incarnation,
+        incarnation: peer_greeting.incarnation,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use std::net::SocketAddr;
     use tenfour_metadata_client::api::ClusterCommand;
-    use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+    use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
     use tokio::time::{sleep, timeout};
 
     #[test]
@@ -694,11 +694,12 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn other_groups_admit_only_members_of_group_0() {
+    async fn object_groups_admit_only_members_of_group_0() {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address()), (3, free_address())]);
-        let server_1 = start(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
-        let server_3 = start(3, &replica_addresses, dir.path()).await;
+        let server_1 =
+            start_test_replica(1, &BTreeMap::from([(1, replica_addresses[&1])]), dir.path()).await;
+        let server_3 = start_test_replica(3, &replica_addresses, dir.path()).await;
         let group_handle = server_1.core.hosted_group(1).unwrap();
         let (core, group) = (&server_1.core, &*group_handle);
         let scenario = async {
@@ -764,20 +765,21 @@ mod tests {
         let initial_addresses =
             BTreeMap::from([(1, replica_addresses[&1]), (2, replica_addresses[&2])]);
         let (server_1, server_2) = futures::join!(
-            start(1, &initial_addresses, dir.path()),
-            start(2, &initial_addresses, dir.path())
+            start_test_replica(1, &initial_addresses, dir.path()),
+            start_test_replica(2, &initial_addresses, dir.path())
         );
-        let server_3 = start(3, &replica_addresses, dir.path()).await;
+        let server_3 = start_test_replica(3, &replica_addresses, dir.path()).await;
         let core = &server_1.core;
-        let (cluster_id, cluster_key) = (core.hello.cluster, core.link_identity.key.clone());
-        let config = MetadataConfig::new(
+        let (cluster_id, cluster_key) =
+            (core.hello.cluster, core.link_identity.cluster_key.clone());
+        let config = MetadataClientOptions::new(
             cluster_id,
             cluster_key,
             replica_addresses.values().copied().collect(),
         );
         // `stale_client` caches its list of groups before the split, so it does not know the new
         // group.
-        let (stale_client, other_client) = (
+        let (stale_client, up_to_date_client) = (
             Metadata::unconnected(&config),
             Metadata::unconnected(&config),
         );
@@ -791,7 +793,9 @@ mod tests {
                 group: MetaGroupId(1),
             };
             let group_ids = loop {
-                let _result = other_client.cluster_command(split_command.clone()).await;
+                let _result = up_to_date_client
+                    .cluster_command(split_command.clone())
+                    .await;
                 let view = core.cluster_state.local_view().unwrap();
                 if view.overview.object_groups.len() > stale_client.index_groups().len() {
                     break view.overview.object_groups.clone();
@@ -803,7 +807,7 @@ mod tests {
                 .local_view()
                 .unwrap()
                 .splits
-                .current
+                .current_split
                 .is_some()
             {
                 sleep(POLL_INTERVAL).await;
@@ -814,7 +818,7 @@ mod tests {
                 .unwrap();
             for group_id in group_ids {
                 let members = loop {
-                    match other_client.confirmed_members(group_id).await {
+                    match up_to_date_client.confirmed_members(group_id).await {
                         Ok(Some(members)) => break members,
                         _ => sleep(POLL_INTERVAL).await,
                     }

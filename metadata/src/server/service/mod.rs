@@ -109,14 +109,14 @@ async fn serve_connection(
     connection_permits: &Semaphore,
 ) -> Result<(), ConnectionError> {
     configure_socket(&stream)?;
-    let encryption = core.link_identity.encryption;
+    let encryption_setting = core.link_identity.encryption_setting;
     let local_hello = core
         .hello
-        .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
+        .with_encryption_offer(EncryptionOffer::for_stream(&stream, encryption_setting)?);
     let encoded_hello = local_hello.to_bytes();
-    let cluster_key = &core.link_identity.key;
+    let cluster_key = &core.link_identity.cluster_key;
     let key_for_hello = |hello_bytes: &[u8]| match JoinToken::id_from_hello(hello_bytes) {
-        Some(token_id) => JoinToken::new(cluster_key, token_id).key(),
+        Some(token_id) => JoinToken::new(cluster_key, token_id).handshake_key(),
         None => cluster_key.clone(),
     };
     let handshake_future =
@@ -127,22 +127,22 @@ async fn serve_connection(
             handshake_future,
         ))
         .await;
-    let session_result = handshake_result
+    let authentication_result = handshake_result
         .ok_or(ConnectionError::Evicted)?
         .map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(unauthenticated_peer);
     let _permit = connection_permits
         .try_acquire()
         .map_err(|_| ConnectionError::TooManyConnections)?;
-    let session_result = session_result?;
-    if let Some(token_id) = JoinToken::id_from_hello(session_result.peer_hello()) {
-        return joining::serve_join_request(core, stream, session_result, token_id).await;
+    let session = authentication_result?;
+    if let Some(token_id) = JoinToken::id_from_hello(session.peer_hello()) {
+        return joining::serve_join_request(core, stream, session, token_id).await;
     }
-    let peer_hello = local_hello.decode_and_check_peer(session_result.peer_hello())?;
-    let keys =
-        ConnectionKeys::negotiate(session_result, &mut stream, &local_hello, &peer_hello).await?;
+    let peer_hello = local_hello.decode_and_check_peer(session.peer_hello())?;
+    let connection_keys =
+        ConnectionKeys::negotiate(session, &mut stream, &local_hello, &peer_hello).await?;
     let role = connection_role(core, &peer_hello);
-    let (outbox, frame_reader) = keys.split_stream(stream);
+    let (outbox, frame_reader) = connection_keys.split_stream(stream);
     let outbox = Arc::new(outbox);
     let mut tasks = JoinSet::new();
     let writer_outbox = Arc::clone(&outbox);
@@ -199,25 +199,25 @@ impl InboundConnection {
         loop {
             self.outbox.wait_for_capacity().await;
             match frame_reader.next().await {
-                Ok(Some(frame)) => self.dispatch(frame),
+                Ok(Some(frame)) => self.dispatch_request(frame),
                 Ok(None) => return Ok(()),
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
-    fn dispatch(&mut self, frame: Frame) {
+    fn dispatch_request(&mut self, frame: Frame) {
         let Frame {
             request_id,
             kind,
-            group: group_id,
+            group_id,
             ..
         } = frame;
         if let Some(reason) = self
             .core
             .cluster_state
             .feature_levels
-            .rejection_reason(self.peer_max_feature_level)
+            .reject_if_too_old(self.peer_max_feature_level)
         {
             return self.reject(request_id, group_id, &reason);
         }
@@ -229,7 +229,7 @@ impl InboundConnection {
             let error =
                 locations::handle_unhosted_group_request(&self.core, kind, group_id, is_from_peer);
             self.outbox
-                .enqueue(|out| error.write(out, request_id, group_id));
+                .enqueue(|out| error.write_frame(out, request_id, group_id));
             return self.outbox.schedule_flush();
         };
         match kind {
@@ -308,7 +308,7 @@ impl InboundConnection {
             }),
             FrameKind::ConfirmMembers => {
                 self.spawn_handler(frame, |request| async move {
-                    members::handle_confirm_members(&request).await;
+                    members::handle_confirm_members_request(&request).await;
                 });
             }
             _ => self.reject(request_id, group_id, "the metadata replica does not support this kind of request from this peer or for this group"),
@@ -316,13 +316,13 @@ impl InboundConnection {
     }
 
     fn submit_read(&self, frame: &Frame, query: ReadQuery) {
-        if let Some(group) = self.core.hosted_group(frame.group) {
+        if let Some(group) = self.core.hosted_group(frame.group_id) {
             let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&self.outbox),
                 request_id: frame.request_id,
                 max_feature_level: self.peer_max_feature_level,
             };
-            group.read(query, reply_to);
+            group.enqueue_read(query, reply_to);
         }
     }
 
@@ -338,7 +338,7 @@ impl InboundConnection {
                         out,
                         frame.request_id,
                         FrameKind::Success,
-                        frame.group,
+                        frame.group_id,
                         &fallback_groups,
                     )
                 });
@@ -346,7 +346,7 @@ impl InboundConnection {
             }
             None => self.reject(
                 frame.request_id,
-                frame.group,
+                frame.group_id,
                 "failed to decode the batched Raft heartbeats",
             ),
         }
@@ -354,7 +354,7 @@ impl InboundConnection {
 
     fn reject(&self, request_id: u64, group_id: u16, reason: &str) {
         self.outbox.enqueue(|out| {
-            RequestError::Rejected(reason.to_owned()).write(out, request_id, group_id)
+            RequestError::Rejected(reason.to_owned()).write_frame(out, request_id, group_id)
         });
         self.outbox.schedule_flush();
     }
@@ -383,10 +383,10 @@ impl InboundConnection {
                 gc: gc_progress,
                 scrub,
                 is_opening,
-                disks,
+                disks: disk_statuses,
                 offline_disks,
                 clock_ms,
-                disk_metrics: metrics,
+                disk_metrics,
             } = heartbeat;
             let (now, mut heartbeats) = (Instant::now(), self.core.cluster_state.heartbeats.lock());
             let last_serving_at = if is_opening {
@@ -404,9 +404,9 @@ impl InboundConnection {
                 repair,
                 gc: gc_progress,
                 scrub,
-                disk_statuses: disks,
+                disk_statuses,
                 offline_disks,
-                disk_metrics: metrics,
+                disk_metrics,
                 clock_reading,
             };
             heartbeats.insert(node, last_heartbeat);
@@ -420,7 +420,7 @@ impl InboundConnection {
             let versions = *self.core.cluster_state.subscribe_versions().borrow();
             let response = HeartbeatResponse {
                 epoch: versions.map_epoch,
-                latest_scrub_request: versions.last_scrub_request,
+                latest_scrub_request: versions.last_scrub_request_number,
             };
             self.outbox.enqueue(|out| {
                 Frame::write(
@@ -435,8 +435,10 @@ impl InboundConnection {
             // Only a leader with a quorum may acknowledge the heartbeat. A leader without one may
             // already have been replaced, and does not know by whom. Return an error, so that the
             // storage node finds the new leader before that leader marks the node down.
-            let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
-            self.outbox.enqueue(|out| error.write(out, request_id, 0));
+            let error =
+                RequestError::NotLeader(self.core.leader_id_and_address(0).filter(|_| !is_leader));
+            self.outbox
+                .enqueue(|out| error.write_frame(out, request_id, 0));
         }
         self.outbox.schedule_flush();
     }
@@ -485,7 +487,7 @@ async fn handle_cluster_command(request: &InboundRequest) {
             reset_heartbeat_timer(&request.core, node_coming_up);
             let mut versions_receiver = request.core.cluster_state.subscribe_versions();
             let fence_completion = versions_receiver.wait_for(|versions| {
-                fence_number == 0 || versions.last_completed_fence >= fence_number
+                fence_number == 0 || versions.last_completed_fence_number >= fence_number
             });
             match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fence_completion).await {
                 Ok(Ok(_)) => request.respond(&reply),
@@ -533,11 +535,11 @@ async fn handle_watch(request: &InboundRequest) {
     };
     let mut versions_receiver = request.core.cluster_state.subscribe_versions();
     let next_change = versions_receiver.wait_for(|versions| {
-        versions.map_epoch > known_epoch || versions.config > known_config_version
+        versions.map_epoch > known_epoch || versions.config_version > known_config_version
     });
     let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), next_change).await;
     let current_versions = *request.core.cluster_state.subscribe_versions().borrow();
-    request.respond(&(current_versions.map_epoch, current_versions.config));
+    request.respond(&(current_versions.map_epoch, current_versions.config_version));
 }
 
 /// Responds with this replica's last applied log index for the group, and a digest of the group's
@@ -545,7 +547,7 @@ async fn handle_watch(request: &InboundRequest) {
 async fn handle_digest(request: &InboundRequest) {
     let Some(state_machine) = request
         .core
-        .hosted_group(request.frame.group)
+        .hosted_group(request.frame.group_id)
         .map(|group| group.state_machine.clone())
     else {
         return request.reject("this replica does not host the requested metadata group");
@@ -596,7 +598,7 @@ fn replica_metrics(core: &ReplicaCore) -> ReplicaMetrics {
 
 fn replica_status(core: &ReplicaCore) -> ReplicaStatus {
     let group_statuses = core.groups.iter().map(|group| {
-        let leader_id = group.leader();
+        let leader_id = group.leader_id();
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();

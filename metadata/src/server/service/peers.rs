@@ -27,8 +27,8 @@ const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A snapshot being received.
 struct IncomingSnapshot {
-    session: u64,
-    header: SnapshotBegin,
+    session_id: u64,
+    begin_request: SnapshotBegin,
     stream: SnapshotStream,
     /// Disk space reserved for the bytes received so far.
     reservation: SpaceReservation,
@@ -123,43 +123,43 @@ impl IncomingSnapshots {
     }
 }
 
-pub(in crate::server) async fn serve_peer_request(peer_request: &InboundRequest) {
-    let Some(group) = peer_request.core.hosted_group(peer_request.frame.group) else {
+pub(in crate::server) async fn serve_peer_request(request: &InboundRequest) {
+    let Some(group) = request.core.hosted_group(request.frame.group_id) else {
         return;
     };
     if group.is_paused() {
-        return peer_request.reject("this replica is leaving the metadata group");
+        return request.reject("this replica is leaving the metadata group");
     }
-    match peer_request.frame.kind {
+    match request.frame.kind {
         FrameKind::Vote if !group.may_vote() => {
-            peer_request.reject(
+            request.reject(
                 "this replica rejoined the metadata group and cannot vote until it has caught up",
             );
         }
-        FrameKind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
+        FrameKind::Append => match request.frame.decode::<AppendEntriesRequest<_>>() {
             Some(append_request) => match group.handle_append_entries(append_request).await {
-                Ok(response) => peer_request.respond(&response),
-                Err(error) => peer_request.reject(error.to_string()),
+                Ok(response) => request.respond(&response),
+                Err(error) => request.reject(error.to_string()),
             },
-            None => peer_request.reject("failed to decode the Raft log entries"),
+            None => request.reject("failed to decode the Raft log entries"),
         },
-        FrameKind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
+        FrameKind::Vote => match request.frame.decode::<VoteRequest<u64>>() {
             Some(vote_request) => match group.handle_vote_request(vote_request).await {
-                Ok(response) => peer_request.respond(&response),
-                Err(error) => peer_request.reject(error.to_string()),
+                Ok(response) => request.respond(&response),
+                Err(error) => request.reject(error.to_string()),
             },
-            None => peer_request.reject("failed to decode the vote request"),
+            None => request.reject("failed to decode the vote request"),
         },
-        _ => match handle_snapshot_request(peer_request).await {
+        _ => match handle_snapshot_request(request).await {
             Ok(()) => {}
-            Err(error) => peer_request.reject(error.to_string()),
+            Err(error) => request.reject(error.to_string()),
         },
     }
 }
 
 async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
     let unknown_transfer_error = || io::Error::other("no such snapshot transfer is in progress");
-    let (group_id, snapshots) = (request.frame.group, &request.core.incoming_snapshots);
+    let (group_id, snapshots) = (request.frame.group_id, &request.core.incoming_snapshots);
     let slot = snapshots.slots.get(usize::from(group_id));
     let (Some(group), Some(slot)) = (request.core.groups.get(group_id), slot) else {
         return Err(unknown_transfer_error());
@@ -167,10 +167,10 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
     let mut slot = Arc::clone(slot).lock_owned().await;
     match request.frame.kind {
         FrameKind::SnapshotBegin => {
-            let header: SnapshotBegin =
+            let begin_request: SnapshotBegin =
                 request.frame.decode().ok_or_else(unknown_transfer_error)?;
             let local_vote = group.raft.metrics().borrow().vote;
-            if header.vote < local_vote {
+            if begin_request.vote < local_vote {
                 return Err(io::Error::other(
                     "rejected a snapshot: its sender is no longer the leader of the metadata group",
                 ));
@@ -188,8 +188,8 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
             let session_id = rand::random();
             let reservation = snapshots.new_reservation();
             *slot = Some(IncomingSnapshot {
-                session: session_id,
-                header,
+                session_id,
+                begin_request,
                 stream,
                 reservation,
                 last_activity_at: Instant::now(),
@@ -205,15 +205,15 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
             let append_task = tokio::task::spawn_blocking(move || {
                 // Take the snapshot out of its slot, so that an error drops it. After a partial
                 // write, the snapshot can be neither resumed nor installed.
-                let mut incoming = slot
-                    .take_if(|incoming| incoming.session == session_id)
+                let mut incoming_snapshot = slot
+                    .take_if(|snapshot| snapshot.session_id == session_id)
                     .ok_or_else(unknown_transfer_error)?;
-                incoming
+                incoming_snapshot
                     .reservation
                     .reserve(body.len() as u64 - 8, group.free_disk_bytes())?;
-                incoming.stream.append(&body[8..])?;
-                incoming.last_activity_at = Instant::now();
-                *slot = Some(incoming);
+                incoming_snapshot.stream.append(&body[8..])?;
+                incoming_snapshot.last_activity_at = Instant::now();
+                *slot = Some(incoming_snapshot);
                 io::Result::Ok(())
             });
             let append_result = append_task.await.map_err(io::Error::other)?;
@@ -236,27 +236,33 @@ async fn handle_snapshot_request(request: &InboundRequest) -> io::Result<()> {
         }
         FrameKind::SnapshotResume => {
             let session_id: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
-            let incoming = slot
+            let incoming_snapshot = slot
                 .as_mut()
-                .filter(|incoming| incoming.session == session_id);
-            let incoming = incoming.ok_or_else(unknown_transfer_error)?;
+                .filter(|snapshot| snapshot.session_id == session_id);
+            let incoming_snapshot = incoming_snapshot.ok_or_else(unknown_transfer_error)?;
             // A new session id invalidates chunks still in flight on the old connection.
-            (incoming.session, incoming.last_activity_at) = (rand::random(), Instant::now());
-            request.respond(&(incoming.session, incoming.reservation.bytes));
+            (
+                incoming_snapshot.session_id,
+                incoming_snapshot.last_activity_at,
+            ) = (rand::random(), Instant::now());
+            request.respond(&(
+                incoming_snapshot.session_id,
+                incoming_snapshot.reservation.bytes,
+            ));
         }
         _ => {
             let session_id: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
             // The reservation is held until the snapshot is installed.
             let received_snapshot = slot
-                .take_if(|incoming| incoming.session == session_id)
+                .take_if(|snapshot| snapshot.session_id == session_id)
                 .ok_or_else(unknown_transfer_error)?;
             let snapshot = Snapshot {
-                meta: received_snapshot.header.meta,
+                meta: received_snapshot.begin_request.meta,
                 snapshot: Box::new(received_snapshot.stream),
             };
             let install_result = group
                 .raft
-                .install_full_snapshot(received_snapshot.header.vote, snapshot)
+                .install_full_snapshot(received_snapshot.begin_request.vote, snapshot)
                 .await;
             request.respond(&install_result.map_err(io::Error::other)?.vote);
         }
@@ -276,7 +282,7 @@ pub(in crate::server) async fn handle_initialise(request: &InboundRequest) {
     }
     match request
         .core
-        .initialise_group(request.frame.group, members)
+        .initialise_group(request.frame.group_id, members)
         .await
     {
         Ok(()) => request.respond(&()),
@@ -291,11 +297,11 @@ mod tests {
     use crate::raft_types::Vote;
     use crate::raft_types::{LogId, SnapshotMeta};
     use crate::server::MetadataServer;
-    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use openraft::{CommittedLeaderId, RaftState};
     use std::net::SocketAddr;
     use tenfour_metadata_client::net::{
-        Connection, ExpectedPeer, Frame, Hello, Identity, Link, Role,
+        Connection, ExpectedPeer, Frame, Hello, Link, LocalIdentity, Role,
     };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
@@ -309,24 +315,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses: BTreeMap<u64, SocketAddr> =
             (1..=3).map(|id| (id, free_address())).collect();
-        let start_futures = (1..=3).map(|id| start(id, &replica_addresses, dir.path()));
+        let start_futures =
+            (1..=3).map(|id| start_test_replica(id, &replica_addresses, dir.path()));
         let servers = futures::future::join_all(start_futures).await;
         let wait_for_idle_follower = async {
             loop {
                 for server in &servers {
                     let group = server.core.hosted_group(1).unwrap();
                     let is_follower = group
-                        .leader()
+                        .leader_id()
                         .is_some_and(|leader| leader != server.core.id);
-                    let last_activity_at = group
+                    let last_message_at = group
                         .raft
                         .with_raft_state(RaftState::vote_last_modified)
                         .await
                         .unwrap();
-                    let time_since_message = last_activity_at
-                        .map_or(Duration::ZERO, |last_activity_at| {
-                            last_activity_at.elapsed()
-                        });
+                    let time_since_message = last_message_at
+                        .map_or(Duration::ZERO, |last_message_at| last_message_at.elapsed());
                     if is_follower && time_since_message > Duration::from_secs(4).scaled() {
                         return;
                     }
@@ -350,7 +355,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses: BTreeMap<u64, SocketAddr> =
             (1..=3).map(|id| (id, free_address())).collect();
-        let start_futures = (1..=3).map(|id| start(id, &replica_addresses, dir.path()));
+        let start_futures =
+            (1..=3).map(|id| start_test_replica(id, &replica_addresses, dir.path()));
         let servers = futures::future::join_all(start_futures).await;
         let groups: Vec<Arc<RaftGroup>> = servers
             .iter()
@@ -389,7 +395,7 @@ mod tests {
             .filter(|(group, _)| !Arc::ptr_eq(group, &leader))
         {
             unblock_sender.send(()).unwrap();
-            let vote_change = async {
+            let vote_for_other_candidate = async {
                 while group.follows_leader(leader_vote) {
                     group
                         .raft
@@ -399,7 +405,7 @@ mod tests {
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            timeout(TIMEOUT, vote_change).await.unwrap();
+            timeout(TIMEOUT, vote_for_other_candidate).await.unwrap();
         }
         assert!(
             !leader.liveness().confirm_leadership().await,
@@ -414,7 +420,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (snapshots, last_activity_at) = (IncomingSnapshots::new(2), Instant::now());
         for slot in &snapshots.slots {
-            let header = SnapshotBegin {
+            let begin_request = SnapshotBegin {
                 vote: Vote::new(1, 1),
                 meta: SnapshotMeta::default(),
             };
@@ -422,8 +428,8 @@ mod tests {
                 SnapshotStream::create_incoming_file(&dir.path().join("incoming")).unwrap();
             let reservation = snapshots.new_reservation();
             *slot.lock().await = Some(IncomingSnapshot {
-                session: 1,
-                header,
+                session_id: 1,
+                begin_request,
                 stream,
                 reservation,
                 last_activity_at,
@@ -451,14 +457,14 @@ mod tests {
     /// Starts a snapshot transfer for group 1 and sends its first chunk. Returns the kind of the
     /// response to the chunk, or `Err` if the transfer could not start.
     async fn send_first_chunk(connection: &Connection) -> Result<FrameKind, FrameKind> {
-        let header = SnapshotBegin {
+        let begin_request = SnapshotBegin {
             vote: Vote::new(100, 2),
             meta: SnapshotMeta::default(),
         };
         let response = send_request(
             connection,
             FrameKind::SnapshotBegin,
-            &postcard::to_stdvec(&header).unwrap(),
+            &postcard::to_stdvec(&begin_request).unwrap(),
         )
         .await;
         if response.kind != FrameKind::Success {
@@ -475,7 +481,7 @@ mod tests {
     async fn snapshot_exceeding_free_space_is_rejected_before_install() {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &replica_addresses, dir.path()).await;
+        let server = start_test_replica(1, &replica_addresses, dir.path()).await;
         let hello = Hello::new(
             ClusterId([1; 16]),
             Role::Replica {
@@ -483,7 +489,7 @@ mod tests {
                 incarnation: 2,
             },
         );
-        let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
+        let identity = LocalIdentity::new(ClusterKey::from_bytes([7; 32]), hello);
         let link = Link::new(replica_addresses[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.open_dedicated_connection().await.unwrap();
         let snapshots = &server.core.incoming_snapshots;

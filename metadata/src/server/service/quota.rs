@@ -56,7 +56,7 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
             (Some(name), None)
         }
         ClusterCommand::ChangeBucket {
-            bucket: bucket_id,
+            bucket,
             change:
                 BucketChange::Document {
                     name: document_name,
@@ -65,7 +65,7 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
         } => {
             let existing_text = config
                 .settings
-                .get(bucket_id)
+                .get(bucket)
                 .and_then(|settings| settings.documents.get(document_name));
             added_bytes = text
                 .len()

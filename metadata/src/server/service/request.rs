@@ -25,7 +25,7 @@ impl InboundRequest {
         enqueue_response(
             &self.outbox,
             self.frame.request_id,
-            self.frame.group,
+            self.frame.group_id,
             value,
             &RequestError::response_too_large(),
         );
@@ -34,7 +34,7 @@ impl InboundRequest {
 
     pub(super) fn respond_with_error(&self, error: &RequestError) {
         self.outbox
-            .enqueue(|out| error.write(out, self.frame.request_id, self.frame.group));
+            .enqueue(|out| error.write_frame(out, self.frame.request_id, self.frame.group_id));
         self.outbox.schedule_flush();
     }
 

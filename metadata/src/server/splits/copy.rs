@@ -10,10 +10,10 @@
 
 use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir_if_exists};
-use crate::raft::{GroupTables, StateMachine, last_applied_id, tables_dir};
+use crate::raft::{GroupTables, StateMachine, last_applied_log_id, tables_dir};
 use crate::raft_types::{LogId, SnapshotStream};
 use crate::state::{convert_to_child_tables, group_of_tables, split_log_index};
-use crate::store::{Database, StoreError};
+use crate::store::{LogDatabase, StoreError};
 use crate::table::{Overlay, TableError};
 use std::io::{self, Read};
 use std::path::Path;
@@ -24,7 +24,7 @@ use tenfour_types::{MetaGroupId, Scaled};
 use thiserror::Error;
 
 /// Number of log entries that are read and applied to the copy at a time.
-const BATCH_ENTRIES: u64 = 64;
+const REPLAY_BATCH_ENTRIES: u64 = 64;
 /// Maximum duration of one call to [`SplitCopy::replay`]. The limit lets the caller check for
 /// cancellation and low disk space even while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
@@ -95,9 +95,9 @@ impl SplitCopy {
             if let Some(reason) = tables.repairable_damage() {
                 return Err(TableError::Damaged(reason));
             }
-            let group_and_last_applied =
-                tables.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)))?;
-            Ok((tables, group_and_last_applied))
+            let owner_and_last_applied =
+                tables.read(|table| Ok((group_of_tables(table)?, last_applied_log_id(table)?)))?;
+            Ok((tables, owner_and_last_applied))
         });
         let (tables, (owner_group_id, last_applied)) = match load_result {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
@@ -160,12 +160,12 @@ impl SplitCopy {
     pub(super) fn replay(
         &mut self,
         parent_state_machine: &StateMachine,
-        database: &Database,
+        database: &LogDatabase,
         last_purged_index: impl Fn() -> u64,
     ) -> Result<ReplayProgress, CopyError> {
         let started_at = Instant::now();
         loop {
-            let (replay_until_index, is_split_applied) =
+            let (replay_until_index, has_parent_applied_split) =
                 parent_state_machine.read(|table, applied_index| {
                     let split_index = split_log_index(table, self.child)?;
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
@@ -174,11 +174,11 @@ impl SplitCopy {
             // belong to the child. This happens if the copy was made after the parent applied that
             // entry, while this replica's view of group 0 (the cluster configuration) was still
             // stale.
-            if is_split_applied && self.applied_index > replay_until_index {
+            if has_parent_applied_split && self.applied_index > replay_until_index {
                 return Err(CopyError::LogGap);
             }
             if self.applied_index >= replay_until_index {
-                return Ok(if is_split_applied {
+                return Ok(if has_parent_applied_split {
                     ReplayProgress::ReachedSplitEntry
                 } else {
                     ReplayProgress::CaughtUp
@@ -188,7 +188,7 @@ impl SplitCopy {
                 return Ok(ReplayProgress::Behind);
             }
             let next_index = self.applied_index + 1;
-            let end_index = (replay_until_index + 1).min(next_index + BATCH_ENTRIES);
+            let end_index = (replay_until_index + 1).min(next_index + REPLAY_BATCH_ENTRIES);
             let entries = database.read_entries(self.parent.0, next_index, end_index)?;
             // Check for a purge only after reading. If the parent installed a snapshot during the
             // read, the entries just read may be uncommitted leftovers of the log that the snapshot
@@ -209,7 +209,7 @@ impl SplitCopy {
                 .map(|(_, entry_bytes)| *entry_bytes as u64)
                 .sum::<u64>();
             self.tables
-                .apply(entries.into_iter().map(|(entry, _)| entry).collect())?;
+                .apply_entries(entries.into_iter().map(|(entry, _)| entry).collect())?;
             self.applied_index = last_index;
         }
     }
@@ -266,7 +266,7 @@ fn dir_size_bytes(dir: &Path) -> u64 {
 struct ThrottledReader {
     snapshot_reader: Box<dyn Read + Send>,
     stop_flag: Arc<AtomicBool>,
-    database: Arc<Database>,
+    database: Arc<LogDatabase>,
     last_pause_ended_at: Instant,
     bytes_since_pause: u64,
 }
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn byte_threshold_triggers_a_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
-        let database = Arc::new(Database::open(&dir.path().join("log")).unwrap());
+        let database = Arc::new(LogDatabase::open(&dir.path().join("log")).unwrap());
         let [parent, child] = [1, 2].map(MetaGroupId);
         let open_tables =
             |group: MetaGroupId| GroupTables::open(group.0, &database, dir.path()).unwrap();
@@ -320,23 +320,27 @@ mod tests {
             bytes_since_checkpoint,
         };
         assert!(!copy.is_checkpoint_due());
-        for (index, is_checkpoint_due) in [(1, true), (2, false)] {
-            let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
+        for (log_index, is_checkpoint_due) in [(1, true), (2, false)] {
+            let log_id = LogId::new(CommittedLeaderId::new(1, 1), log_index);
             let entry = Entry {
                 log_id,
                 payload: EntryPayload::Blank,
             };
             database
-                .put_entry(parent.0, index, &postcard::to_stdvec(&entry).unwrap())
+                .put_entry(parent.0, log_index, &postcard::to_stdvec(&entry).unwrap())
                 .unwrap();
-            state_machine.tables().apply(vec![entry]).unwrap();
+            state_machine.tables().apply_entries(vec![entry]).unwrap();
             assert_eq!(
                 copy.replay(&state_machine, &database, || 0).unwrap(),
                 ReplayProgress::CaughtUp
             );
-            assert_eq!(copy.is_checkpoint_due(), is_checkpoint_due, "entry {index}");
+            assert_eq!(
+                copy.is_checkpoint_due(),
+                is_checkpoint_due,
+                "entry {log_index}"
+            );
             copy.checkpoint().unwrap();
-            assert_eq!(copy.durable_index(), index);
+            assert_eq!(copy.durable_index(), log_index);
         }
     }
 }

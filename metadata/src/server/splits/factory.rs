@@ -6,7 +6,7 @@ use crate::raft::{
     StateMachine, tables_dir,
 };
 use crate::raft_types::Vote;
-use crate::store::{Database, Departure, LogStore, StoreError, Writer};
+use crate::store::{Departure, LogDatabase, LogStore, StoreError, Writer};
 use crate::table::TableError;
 use openraft::StorageError;
 use openraft::storage::RaftLogStorage;
@@ -40,21 +40,21 @@ pub(in crate::server) struct GroupFactory {
     pub(in crate::server) log_archive_bytes: u64,
     pub(in crate::server) peer_links: Arc<PeerLinks>,
     pub(in crate::server) cluster_query_handler: ClusterQueryHandler,
-    pub(in crate::server) database: Arc<Database>,
+    pub(in crate::server) database: Arc<LogDatabase>,
     pub(in crate::server) log_writer: Writer,
     /// The replica's data directory.
     pub(in crate::server) dir: PathBuf,
 }
 
 impl GroupFactory {
-    pub(in crate::server) async fn start(
+    pub(in crate::server) async fn start_group(
         &self,
-        group_id: MetaGroupId,
+        group: MetaGroupId,
         log_store: LogStore,
         state_machine: StateMachine,
     ) -> Result<RaftGroup, GroupFactoryError> {
         let config = GroupConfig {
-            group: group_id,
+            group,
             local_replica_id: self.replica_id,
             timing: self.timing,
             log_retained_entries: self.log_retained_entries,
@@ -86,7 +86,7 @@ impl GroupFactory {
         log_store.purge(last_applied).await.map_err(Box::new)?;
         let vote = Vote::new(last_applied.leader_id.term, last_applied.leader_id.node_id);
         log_store.save_vote(&vote).await.map_err(Box::new)?;
-        self.start(group_id, log_store, state_machine).await
+        self.start_group(group_id, log_store, state_machine).await
     }
 
     /// Starts an empty group that receives its state from the other replicas. The group has no
@@ -102,13 +102,13 @@ impl GroupFactory {
         };
         let (state_machine, _) = self.open_state_machine(group_id, open_empty_tables).await?;
         let log_store = self.new_log_store(group_id)?;
-        self.start(group_id, log_store, state_machine).await
+        self.start_group(group_id, log_store, state_machine).await
     }
 
     /// Creates an empty log store. If this replica hosted the group before, its previous Raft vote
     /// is preserved.
     fn new_log_store(&self, group_id: MetaGroupId) -> Result<LogStore, StoreError> {
-        let retained_log_state = self.database.load_departed(group_id.0)?;
+        let retained_log_state = self.database.load_departed_group(group_id.0)?;
         Ok(LogStore::new(
             group_id.0,
             Arc::clone(&self.database),
@@ -154,7 +154,7 @@ impl GroupFactory {
         &self,
         group_id: MetaGroupId,
     ) -> Result<u64, GroupFactoryError> {
-        let retained_log_state = self.database.load_departed(group_id.0)?;
+        let retained_log_state = self.database.load_departed_group(group_id.0)?;
         Ok(retained_log_state
             .departure
             .map_or(0, |departure| departure.left_at_index))
@@ -169,7 +169,7 @@ impl GroupFactory {
         let open_task = tokio::task::spawn_blocking(move || {
             let state_machine =
                 StateMachine::open(group_id, open_tables(tables_dir(&dir, group_id.0))?, &dir)?;
-            let last_applied = state_machine.last_applied()?;
+            let last_applied = state_machine.last_applied_log_id()?;
             Ok::<_, TableError>((state_machine, last_applied))
         });
         Ok(open_task.await??)

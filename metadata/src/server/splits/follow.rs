@@ -22,7 +22,7 @@ use tenfour_metadata_client::api::cluster::{Split, SplitPhase, SplitStatus};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
-use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
@@ -37,9 +37,9 @@ pub(in crate::server) async fn run_split_worker(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
 ) {
-    let config = MetadataConfig {
+    let config = MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: REPORT_TIMEOUT,
     };
@@ -47,7 +47,7 @@ pub(in crate::server) async fn run_split_worker(
         groups_with_fence_driver: core.startup_object_groups().collect(),
         core,
         factory,
-        metadata: Metadata::unconnected(&config),
+        metadata_client: Metadata::unconnected(&config),
         parent_copy: None,
         last_copy_failed: false,
         has_removed_stale_copies: false,
@@ -91,7 +91,7 @@ enum SplitError {
 struct SplitWorker {
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
-    metadata: Metadata,
+    metadata_client: Metadata,
     parent_copy: Option<SplitCopy>,
     /// Whether the last attempt to create a copy failed, for example because the disk is full.
     last_copy_failed: bool,
@@ -121,10 +121,10 @@ impl SplitWorker {
         view.overview
             .object_groups
             .iter()
-            .for_each(|group| self.ensure_fence_driver(*group));
-        let needs_local_start = |group: &&MetaGroupId| {
-            self.core.will_be_created_by_split(&view, **group)
-                && self.core.hosted_group(group.0).is_none()
+            .for_each(|group_id| self.ensure_fence_driver(*group_id));
+        let needs_local_start = |group_id: &&MetaGroupId| {
+            self.core.will_be_created_by_split(&view, **group_id)
+                && self.core.hosted_group(group_id.0).is_none()
         };
         let missing_group_ids: Vec<MetaGroupId> = view
             .overview
@@ -134,9 +134,9 @@ impl SplitWorker {
             .copied()
             .collect();
         for group_id in missing_group_ids {
-            self.start_child(&view, group_id).await?;
+            self.start_child_if_ready(&view, group_id).await?;
         }
-        match &view.splits.current {
+        match &view.splits.current_split {
             Some(split) if split.phase == SplitPhase::Copying => self.maintain_copy(split).await,
             _ => self.remove_unneeded_copies(&view).await,
         }
@@ -167,7 +167,7 @@ impl SplitWorker {
 
     /// Starts a child group that has taken over half of its parent's keys. Does nothing if the
     /// local copy has not reached the split entry yet.
-    async fn start_child(
+    async fn start_child_if_ready(
         &mut self,
         view: &ClusterView,
         child: MetaGroupId,
@@ -248,8 +248,8 @@ impl SplitWorker {
             Arc::clone(&self.factory),
         );
         let replay_task = spawn_blocking(move || {
-            let purged_index = || metrics.borrow().purged.map_or(0, |log_id| log_id.index);
-            let replay_result = copy.replay(&state_machine, &factory.database, purged_index);
+            let last_purged_index = || metrics.borrow().purged.map_or(0, |log_id| log_id.index);
+            let replay_result = copy.replay(&state_machine, &factory.database, last_purged_index);
             (replay_result.is_ok().then_some(copy), replay_result)
         });
         let (copy, replay_result) = replay_task.await.map_err(|_| CopyError::Panicked)?;
@@ -273,7 +273,7 @@ impl SplitWorker {
         let has_space =
             self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
         if has_reported_copy && (self.parent_copy.is_none() || !has_space) {
-            return self.report_copy(child, false).await;
+            return self.report_copy_status(child, false).await;
         }
         if self.parent_copy.is_none() {
             self.last_copy_failed = false;
@@ -299,7 +299,7 @@ impl SplitWorker {
         match self.replay_into_copy().await {
             Ok(Some(ReplayProgress::CaughtUp)) if !has_reported_copy && has_space => {
                 self.checkpoint_copy().await?;
-                self.report_copy(child, true).await
+                self.report_copy_status(child, true).await
             }
             Ok(_)
                 if self
@@ -335,32 +335,40 @@ impl SplitWorker {
     }
 
     /// Reports to group 0 whether this replica has a durable copy.
-    async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
+    async fn report_copy_status(
+        &self,
+        child_group: MetaGroupId,
+        has_copy: bool,
+    ) -> Result<(), SplitError> {
         let command = ClusterCommand::ReportSplitCopy {
-            child_group: child,
+            child_group,
             replica_id: self.core.id,
             has_copy,
         };
-        let reply = self.metadata.cluster_command_with_id(None, command).await?;
+        let reply = self
+            .metadata_client
+            .cluster_command_with_id(None, command)
+            .await?;
         Ok(reply.map(drop)?)
     }
 
     /// Deletes copies from which this replica will never start a group.
     async fn remove_stale_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
-        if self.has_removed_stale_copies || view.splits.current.is_some() {
+        if self.has_removed_stale_copies || view.splits.current_split.is_some() {
             return Ok(());
         }
         // Remove the copies for child groups that moved to other replicas while this replica was
         // down. If such a group moves back, it is fetched from those replicas.
-        let is_stale = |group: &&MetaGroupId| !self.core.will_be_created_by_split(view, **group);
-        let stale_groups: Vec<MetaGroupId> = view
+        let is_stale =
+            |group_id: &&MetaGroupId| !self.core.will_be_created_by_split(view, **group_id);
+        let stale_group_ids: Vec<MetaGroupId> = view
             .overview
             .object_groups
             .iter()
             .filter(is_stale)
             .copied()
             .collect();
-        for group_id in stale_groups {
+        for group_id in stale_group_ids {
             self.remove_copy_files(group_id).await?;
         }
         // An aborted split leaves a copy behind if the copy was still being created, or if this
@@ -370,10 +378,16 @@ impl SplitWorker {
         if self.core.hosted_group(next_child_id.0).is_none()
             && tables_dir(&self.factory.dir, next_child_id.0).exists()
         {
-            let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
+            let response = self
+                .metadata_client
+                .cluster_query(ClusterQuery::Splits)
+                .await?;
             if !matches!(
                 response,
-                ClusterResponse::Splits(SplitStatus { current: None, .. })
+                ClusterResponse::Splits(SplitStatus {
+                    current_split: None,
+                    ..
+                })
             ) {
                 return Ok(());
             }
@@ -412,7 +426,10 @@ async fn wait_until_copying_phase_ends(
         let is_same_split = |split: &Split| {
             (split.parent, split.child) == parent_and_child && split.phase == SplitPhase::Copying
         };
-        view.splits.current.as_ref().is_some_and(is_same_split)
+        view.splits
+            .current_split
+            .as_ref()
+            .is_some_and(is_same_split)
     };
     while core.cluster_state.local_view().is_ok_and(is_copying) {
         tokio::time::sleep(RETRY_INTERVAL.scaled()).await;

@@ -15,7 +15,7 @@ use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use crate::state::{
     cluster_level, is_leaving_usage_counted, is_stripe_index_complete, is_trimmed,
-    is_usage_counted, object_count,
+    is_usage_backfill_complete, object_count,
 };
 use crate::table::{Table, TableError};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{METADATA_GROUPS_MAX, Split, SplitPhase};
 use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
-use tenfour_metadata_client::client::{Metadata, MetadataConfig};
+use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled};
 
@@ -47,9 +47,9 @@ const PIPELINE_DEPTH: usize = 4;
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
-    let metadata = Metadata::unconnected(&MetadataConfig {
+    let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: COMMIT_TIMEOUT,
     });
@@ -71,11 +71,13 @@ pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
                 .entry(group.id.0)
                 .or_insert(iteration_started_at);
         }
-        let cluster_leader_id = core.leader_of(0).map(|(leader, _)| leader);
+        let cluster_leader_id = core
+            .leader_id_and_address(0)
+            .map(|(leader_id, _)| leader_id);
         if cluster_leader_id != cluster_leader_and_election_time.0 {
             cluster_leader_and_election_time = (cluster_leader_id, iteration_started_at);
         }
-        let made_progress = match &view.splits.current {
+        let made_progress = match &view.splits.current_split {
             Some(split) => {
                 let parent_elected_at = elected_at_by_group
                     .get(&split.parent.0)
@@ -85,34 +87,34 @@ pub(in crate::server) async fn coordinate_splits(core: Arc<ReplicaCore>) {
                         - cluster_leader_and_election_time.1.max(*parent_elected_at)
                         >= LEADER_TENURE_MIN.scaled()
                 });
-                advance_split(&core, &metadata, &view, split, are_leaders_stable).await
+                advance_split(&core, &metadata_client, &view, split, are_leaders_stable).await
             }
             None if last_size_check_at.elapsed() >= SIZE_CHECK_INTERVAL.scaled() => {
                 last_size_check_at = Instant::now();
-                split_largest_if_oversized(&core, &metadata, &view).await;
+                split_largest_if_oversized(&core, &metadata_client, &view).await;
                 false
             }
             None => false,
         };
         // Pause for as long as the step took, so that split work runs at most half of the time.
-        let pause = if made_progress {
+        let pause_duration = if made_progress {
             iteration_started_at.elapsed()
         } else {
             POLL_INTERVAL.scaled()
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(pause_duration).await;
     }
 }
 
 /// Takes the next step of the split. Returns whether more work may be ready immediately.
 async fn advance_split(
     core: &ReplicaCore,
-    metadata: &Metadata,
+    metadata_client: &Metadata,
     view: &ClusterView,
     split: &Split,
     are_leaders_stable: bool,
 ) -> bool {
-    let (parent, child, split_version) = (
+    let (parent, child_group, split_version) = (
         split.parent,
         split.child,
         view.config.split_history.last_split_version,
@@ -120,12 +122,12 @@ async fn advance_split(
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
-            let is_usage_count_complete = check_local_tables(core, parent, move |table| {
-                is_leaving_usage_counted(table, child)
+            let is_moving_usage_counted = check_local_tables(core, parent, move |table| {
+                is_leaving_usage_counted(table, child_group)
             })
             .await;
-            if is_usage_count_complete == Some(false) && core.is_leader(parent.0) {
-                return commit_batches(
+            if is_moving_usage_counted == Some(false) && core.is_leader(parent.0) {
+                return commit_row_batches(
                     core,
                     parent,
                     IndexCommand::CountUsageMovingToChild { limit: BATCH_ROWS },
@@ -133,24 +135,24 @@ async fn advance_split(
                 .await;
             }
             let are_usage_and_stripe_index_complete = |table: &dyn Table| {
-                Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?)
+                Ok(is_usage_backfill_complete(table)? && is_stripe_index_complete(table)?)
             };
             let voter_ids = local_voter_ids(core, parent);
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_voters_have_copies =
                 !voter_ids.is_empty() && voter_ids.is_subset(&split.replicas_with_copy);
             let is_ready_to_divide = are_leaders_stable
-                && is_usage_count_complete == Some(true)
+                && is_moving_usage_counted == Some(true)
                 && all_voters_have_copies;
             if is_ready_to_divide
                 && check_local_tables(core, parent, are_usage_and_stripe_index_complete).await
                     == Some(true)
             {
-                tracing::info!(%parent, %child, "splitting a metadata group: assigning half of its keys to the new group");
-                commit_cluster_command(
-                    metadata,
+                tracing::info!(%parent, child = %child_group, "splitting a metadata group: assigning half of its keys to the new group");
+                try_commit_cluster_command(
+                    metadata_client,
                     ClusterCommand::TransferKeysToChild {
-                        child_group: child,
+                        child_group,
                         voters: voter_ids,
                     },
                 )
@@ -160,8 +162,8 @@ async fn advance_split(
         }
         SplitPhase::Trimming => {
             let (mut commit_futures, mut is_done) = (Vec::new(), true);
-            for group_id in [parent, child] {
-                let is_trimmed = check_local_tables(core, group_id, move |table| {
+            for group_id in [parent, child_group] {
+                let is_group_trimmed = check_local_tables(core, group_id, move |table| {
                     is_trimmed(table, split_version)
                 })
                 .await
@@ -169,22 +171,26 @@ async fn advance_split(
                 // If the usage that moves to the child was not counted before the split, both
                 // groups must recount their usage.
                 let is_usage_count_complete =
-                    check_local_tables(core, group_id, is_usage_counted).await == Some(true);
-                is_done &= is_trimmed && is_usage_count_complete;
-                let command = match (is_trimmed, is_usage_count_complete) {
+                    check_local_tables(core, group_id, is_usage_backfill_complete).await
+                        == Some(true);
+                is_done &= is_group_trimmed && is_usage_count_complete;
+                let command = match (is_group_trimmed, is_usage_count_complete) {
                     (false, _) => IndexCommand::TrimAfterSplit { limit: BATCH_ROWS },
                     (true, false) => IndexCommand::CountUsage { limit: BATCH_ROWS },
                     (true, true) => continue,
                 };
                 if core.is_leader(group_id.0) {
-                    commit_futures.push(commit_batches(core, group_id, command));
+                    commit_futures.push(commit_row_batches(core, group_id, command));
                 }
             }
             let made_progress = join_all(commit_futures).await.contains(&true);
             if is_done && core.is_leader(parent.0) {
-                tracing::info!(%parent, %child, "finished splitting a metadata group");
-                commit_cluster_command(metadata, ClusterCommand::SplitDone { child_group: child })
-                    .await;
+                tracing::info!(%parent, child = %child_group, "finished splitting a metadata group");
+                try_commit_cluster_command(
+                    metadata_client,
+                    ClusterCommand::SplitDone { child_group },
+                )
+                .await;
             }
             made_progress
         }
@@ -226,33 +232,42 @@ async fn check_local_tables(
 ///
 /// Concurrent commands share one log flush. Without that, splitting a large group would spend most
 /// of its time waiting for flushes.
-async fn commit_batches(core: &ReplicaCore, group_id: MetaGroupId, command: IndexCommand) -> bool {
+async fn commit_row_batches(
+    core: &ReplicaCore,
+    group_id: MetaGroupId,
+    command: IndexCommand,
+) -> bool {
     let id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
     };
     let encode_result = postcard::to_stdvec(&Envelope {
         id,
-        config: ConfigVersion(u64::MAX),
+        config_version: ConfigVersion(u64::MAX),
         command,
     });
-    let (Some(group), Ok(encode_result)) = (core.hosted_group(group_id.0), encode_result) else {
+    let (Some(group), Ok(encoded_command)) = (core.hosted_group(group_id.0), encode_result) else {
         return false;
     };
-    let encode_result = Bytes::from(encode_result);
-    let commit_futures = (0..PIPELINE_DEPTH).map(|_| group.commit_and_wait(encode_result.clone()));
+    let encoded_command = Bytes::from(encoded_command);
+    let commit_futures =
+        (0..PIPELINE_DEPTH).map(|_| group.commit_and_wait(encoded_command.clone()));
     join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
 /// Sends a command to the leader of group 0. Errors are ignored: a later iteration of `coordinate_splits` resends
 /// a command that did not take effect.
-async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
-    let _ = metadata.cluster_command_with_id(None, command).await;
+async fn try_commit_cluster_command(metadata_client: &Metadata, command: ClusterCommand) {
+    let _ = metadata_client.cluster_command_with_id(None, command).await;
 }
 
 /// Starts splitting the largest group that this replica leads, if its object count exceeds the
 /// split threshold.
-async fn split_largest_if_oversized(core: &ReplicaCore, metadata: &Metadata, view: &ClusterView) {
+async fn split_largest_if_oversized(
+    core: &ReplicaCore,
+    metadata_client: &Metadata,
+    view: &ClusterView,
+) {
     let Some(split_threshold_objects) = view.splits.objects_max else {
         return;
     };
@@ -277,7 +292,7 @@ async fn split_largest_if_oversized(core: &ReplicaCore, metadata: &Metadata, vie
         let led_group = core
             .hosted_group(group_id.0)
             .filter(|_| core.is_leader(group_id.0));
-        let Some(state_machine) = led_group.map(|group_id| group_id.state_machine.clone()) else {
+        let Some(state_machine) = led_group.map(|group| group.state_machine.clone()) else {
             continue;
         };
         let count_task =
@@ -287,15 +302,19 @@ async fn split_largest_if_oversized(core: &ReplicaCore, metadata: &Metadata, vie
         };
         largest_group = largest_group.max(Some((group_object_count, *group_id)));
     }
-    if let Some((object_count, group_id)) =
-        largest_group.filter(|(object_count, _)| *object_count > split_threshold_objects)
+    if let Some((largest_object_count, group_id)) =
+        largest_group.filter(|(count, _)| *count > split_threshold_objects)
     {
         tracing::info!(
             group = %group_id,
-            objects = object_count,
+            objects = largest_object_count,
             objects_max = split_threshold_objects,
             "splitting a metadata group whose object count exceeds the split threshold"
         );
-        commit_cluster_command(metadata, ClusterCommand::SplitGroup { group: group_id }).await;
+        try_commit_cluster_command(
+            metadata_client,
+            ClusterCommand::SplitGroup { group: group_id },
+        )
+        .await;
     }
 }

@@ -80,14 +80,14 @@ pub(super) fn pinned_log_index(
     let view = core.cluster_state.local_view().ok()?;
     let split = view
         .splits
-        .current
+        .current_split
         .as_ref()
         .filter(|split| split.parent == group.id)?;
     let is_copy_relied_on =
         split.phase != SplitPhase::Copying || split.replicas_with_copy.contains(&core.id);
-    let is_needed = core.hosted_group(split.child.0).is_none()
+    let is_pin_needed = core.hosted_group(split.child.0).is_none()
         && (is_copy_relied_on || free_disk_bytes > FREE_BYTES_MIN);
-    if is_needed {
+    if is_pin_needed {
         core.split_log_pin
             .pinned_after_index(split.parent, split.child)
     } else {

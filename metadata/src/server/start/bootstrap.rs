@@ -12,7 +12,7 @@
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
-use crate::server::greeting::{GREET_RETRY_INTERVAL, GREET_TIMEOUT, fetch_greeting};
+use crate::server::greeting::{IDENTIFY_RETRY_INTERVAL, IDENTIFY_TIMEOUT, fetch_greeting};
 use crate::server::start::bootstrap_marker::{self, EmptyStoreReason};
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, check_for_lost_store};
@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
-use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
+use tenfour_metadata_client::client::{Metadata, MetadataClientOptions, MetadataError};
 use tenfour_metadata_client::net::{FrameKind, LinkError};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 use tokio::task::JoinSet;
@@ -48,16 +48,16 @@ pub(in crate::server) async fn bootstrap_if_configured(
         // Resume an interrupted bootstrap. This has no effect on a running cluster.
         if config.may_bootstrap && core.cluster_state.local_view()?.overview.cluster.is_none() {
             bootstrap_marker::require_root_user(config)?;
-            spawn_bootstrap(core, config, tasks);
+            spawn_finish_bootstrap(core, config, tasks);
         }
         return Ok(());
     }
     if bootstrap_marker::has_marker(config) {
-        let outcome =
+        let empty_store_reason =
             bootstrap_marker::resolve_empty_store(core, config, empty_store_policy).await?;
         // If this replica is configured to bootstrap but the cluster exists without it,
         // `collect_initial_members` fails below.
-        if outcome == EmptyStoreReason::JustBootstrapped || !config.may_bootstrap {
+        if empty_store_reason == EmptyStoreReason::JustBootstrapped || !config.may_bootstrap {
             return Ok(());
         }
     } else if !config.may_bootstrap {
@@ -68,15 +68,15 @@ pub(in crate::server) async fn bootstrap_if_configured(
     core.initialise_group(0, members)
         .await
         .map_err(|error| StartError::Raft(error.to_string()))?;
-    spawn_bootstrap(core, config, tasks);
+    spawn_finish_bootstrap(core, config, tasks);
     Ok(())
 }
 
 /// Returns the members in the first log entry of group 0 (the cluster configuration group), waiting
 /// until Raft has loaded that entry.
 async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
-    let mut metrics_rx = core.cluster_group().raft.metrics();
-    let membership_wait = metrics_rx.wait_for(|current_metrics| {
+    let mut metrics_receiver = core.cluster_group().raft.metrics();
+    let membership_wait = metrics_receiver.wait_for(|current_metrics| {
         current_metrics
             .membership_config
             .membership()
@@ -84,10 +84,10 @@ async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> 
             .next()
             .is_some()
     });
-    let Ok(metrics_rx) = membership_wait.await else {
+    let Ok(metrics) = membership_wait.await else {
         return BTreeMap::new();
     };
-    metrics_rx
+    metrics
         .membership_config
         .membership()
         .nodes()
@@ -119,13 +119,15 @@ async fn collect_initial_members(
                 // Tolerate an unexpected id if the peer already belongs to a cluster, because it
                 // may have rejoined under a new id. The existing cluster is reported as an error
                 // below.
-                Ok(response) if response.id == replica_id || response.greeting.is_bootstrapped => {
+                Ok(response)
+                    if response.replica_id == replica_id || response.greeting.is_bootstrapped =>
+                {
                     break (response.incarnation, response.greeting);
                 }
                 Ok(response) => {
                     let reason = format!(
                         "found replica {} at {address}, expected replica {replica_id}",
-                        response.id
+                        response.replica_id
                     );
                     return Err(StartError::Config(reason));
                 }
@@ -136,11 +138,11 @@ async fn collect_initial_members(
                     );
                     return Err(StartError::PeersUnreachable(reason));
                 }
-                Err(_) => tokio::time::sleep(GREET_RETRY_INTERVAL).await,
+                Err(_) => tokio::time::sleep(IDENTIFY_RETRY_INTERVAL).await,
             }
         };
         if let Some((_, member_incarnation)) = greeting
-            .members
+            .member_ids_and_incarnations
             .iter()
             .find(|(member_id, _)| *member_id == core.id)
             && *member_incarnation != core.incarnation
@@ -153,10 +155,10 @@ async fn collect_initial_members(
                 address: address.clone(),
             });
         }
-        if greeting.index_group_count != config.index_group_count {
+        if greeting.object_group_count != config.index_group_count {
             return Err(StartError::Config(format!(
                 "replica {replica_id} is configured with {} metadata groups for objects, but this replica is configured with a different number",
-                greeting.index_group_count
+                greeting.object_group_count
             )));
         }
         members.insert(
@@ -172,7 +174,7 @@ async fn collect_initial_members(
 
 /// Spawns the rest of the bootstrap: initializing metadata groups 1..n on different replicas, and
 /// committing the cluster's first command.
-fn spawn_bootstrap(
+fn spawn_finish_bootstrap(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
     tasks: &mut JoinSet<()>,
@@ -191,7 +193,7 @@ fn spawn_bootstrap(
                     reason = error.to_string(),
                     "cluster bootstrap is not complete yet; will retry"
                 );
-                tokio::time::sleep(GREET_RETRY_INTERVAL).await;
+                tokio::time::sleep(IDENTIFY_RETRY_INTERVAL).await;
             }
         }),
     );
@@ -239,7 +241,7 @@ async fn finish_bootstrap(
                 };
                 let response = connection
                     .request_with_timeout(
-                        GREET_TIMEOUT.scaled(),
+                        IDENTIFY_TIMEOUT.scaled(),
                         FrameKind::Initialise,
                         group_id.0,
                         write_body,
@@ -252,9 +254,9 @@ async fn finish_bootstrap(
             _ => core.initialise_group(group_id.0, members.clone()).await?,
         }
     }
-    let metadata = Metadata::unconnected(&MetadataConfig {
+    let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core.peers.values().cloned().collect(),
         timeout: BOOTSTRAP_COMMAND_TIMEOUT,
     });
@@ -264,7 +266,7 @@ async fn finish_bootstrap(
         .await
         .ok_or(BootstrapError::FeatureLevelUnknown)?;
     if feature_level > Level::FIRST {
-        let result = metadata
+        let result = metadata_client
             .cluster_command_with_id(
                 None,
                 ClusterCommand::RaiseLevel {
@@ -279,7 +281,7 @@ async fn finish_bootstrap(
         lease: LeaseId(0),
         sequence: 0,
     };
-    match metadata
+    match metadata_client
         .cluster_command_with_id(Some(command_id), bootstrap_command.clone())
         .await
     {

@@ -31,7 +31,7 @@ pub(in crate::server) async fn write_markers_when_bootstrapped(
     core: Arc<ReplicaCore>,
     config: MetadataServerConfig,
 ) {
-    let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied();
+    let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied_index();
     while !core
         .cluster_state
         .local_view()
@@ -49,7 +49,7 @@ pub(in crate::server) async fn write_markers_when_bootstrapped(
     }
 }
 
-fn write_markers(paths: &[PathBuf], cluster_id: ClusterId) {
+fn write_markers(marker_paths: &[PathBuf], cluster_id: ClusterId) {
     let try_write = |path: &PathBuf| {
         let is_already_written =
             fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster_id));
@@ -68,10 +68,10 @@ fn write_markers(paths: &[PathBuf], cluster_id: ClusterId) {
             })
             .is_ok()
     };
-    let written_count = paths.iter().filter(|path| try_write(path)).count();
-    if written_count == 0 && !paths.is_empty() {
+    let written_count = marker_paths.iter().filter(|path| try_write(path)).count();
+    if written_count == 0 && !marker_paths.is_empty() {
         tracing::warn!(
-            ?paths,
+            paths = ?marker_paths,
             "failed to write any bootstrap marker (a file that prevents a second bootstrap). \
              Remove `bootstrap = true` from every replica; otherwise an empty cluster is created \
              if all replicas lose their data"
@@ -100,7 +100,7 @@ pub(in crate::server) enum EmptyStoreReason {
 pub(in crate::server) async fn resolve_empty_store(
     core: &ReplicaCore,
     config: &MetadataServerConfig,
-    policy: EmptyStorePolicy,
+    empty_store_policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreReason, StartError> {
     let (dir, marker_paths) = (config.dir.display(), existing_markers(config));
     let warning_loop = async {
@@ -114,13 +114,13 @@ pub(in crate::server) async fn resolve_empty_store(
         }
     };
     let verdict = tokio::select! {
-        verdict = query_peers(core, policy, REMAINING_PEERS_TIMEOUT.scaled()) => verdict,
-        () = wait_until_member(core) => PeerVerdict::SameIncarnation,
+        verdict = query_peers(core, empty_store_policy, REMAINING_PEERS_TIMEOUT.scaled()) => verdict,
+        () = wait_until_member(core) => PeerVerdict::Member,
         () = warning_loop => PeerVerdict::NoCluster,
     };
     match verdict {
         PeerVerdict::StoreLost => Err(StartError::LostStore { id: core.id }),
-        PeerVerdict::SameIncarnation => Ok(EmptyStoreReason::JustBootstrapped),
+        PeerVerdict::Member => Ok(EmptyStoreReason::JustBootstrapped),
         PeerVerdict::NotMember => {
             tracing::warn!(
                 id = core.id,

@@ -19,7 +19,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::client::{GroupExport, Metadata, MetadataConfig};
+use tenfour_metadata_client::client::{GroupExport, Metadata, MetadataClientOptions};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
@@ -54,10 +54,10 @@ pub(in crate::server) async fn stop_when_tables_damaged(core: Arc<ReplicaCore>) 
         };
         let reason_to_keep_running = match new_client_for_peers(
             core.hello.cluster,
-            &core.link_identity.key,
+            &core.link_identity.cluster_key,
             core.other_peer_addresses.clone(),
         ) {
-            Some(metadata) => metadata.status().await.map_or_else(
+            Some(metadata_client) => metadata_client.status().await.map_or_else(
                 |error| Some(error.to_string()),
                 |mut status| {
                     status
@@ -99,7 +99,7 @@ fn first_damaged_group(core: &ReplicaCore) -> Option<(MetaGroupId, String)> {
 
 /// Adds any table damage to a fatal error's `reason`, as a possible cause.
 pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: String) -> String {
-    let Some((group, damage)) = first_damaged_group(core) else {
+    let Some((group_id, damage)) = first_damaged_group(core) else {
         return reason;
     };
     let recovery_advice = match core.peers.len() {
@@ -110,7 +110,7 @@ pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: 
         }
     };
     format!(
-        "the tables of metadata group {group} are damaged ({damage}). {recovery_advice}. {reason}"
+        "the tables of metadata group {group_id} are damaged ({damage}). {recovery_advice}. {reason}"
     )
 }
 
@@ -120,7 +120,7 @@ pub(in crate::server) async fn replace_tables_from_peers(
     group_id: MetaGroupId,
 ) -> Result<(), TableError> {
     let unavailable_error = |reason: &dyn Display| TableError::Store(reason.to_string());
-    let metadata = new_client_for_peers(
+    let metadata_client = new_client_for_peers(
         config.cluster,
         &config.cluster_key,
         config.other_peer_addresses(),
@@ -130,8 +130,8 @@ pub(in crate::server) async fn replace_tables_from_peers(
     loop {
         // Request the status first, since its response updates the client's list of replica
         // addresses.
-        let export_result = match metadata.status().await {
-            Ok(_) => metadata.export_group(group_id).await,
+        let export_result = match metadata_client.status().await {
+            Ok(_) => metadata_client.export_group(group_id).await,
             Err(error) => Err(error),
         };
         match export_result {
@@ -148,7 +148,7 @@ fn new_client_for_peers(
     cluster_key: &ClusterKey,
     peer_addresses: Vec<HostPort>,
 ) -> Option<Metadata> {
-    let config = MetadataConfig::new(cluster_id, cluster_key.clone(), peer_addresses);
+    let config = MetadataClientOptions::new(cluster_id, cluster_key.clone(), peer_addresses);
     (!config.replica_addresses.is_empty()).then(|| Metadata::unconnected(&config))
 }
 
@@ -158,7 +158,7 @@ async fn install_export(
 ) -> Result<(), TableError> {
     let group = export.group;
     tracing::warn!(
-        %group,
+        group = %group,
         "replacing this replica's damaged metadata tables with a copy from another replica"
     );
     let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
@@ -180,14 +180,14 @@ async fn install_export(
         }
     }
     drop(chunk_sender);
-    let summary = install_task.await.map_err(io::Error::other)??;
-    tracing::warn!(%group, rows = summary.rows, "replaced the damaged tables of a metadata group");
+    let snapshot_summary = install_task.await.map_err(io::Error::other)??;
+    tracing::warn!(group = %group, rows = snapshot_summary.row_count, "replaced the damaged tables of a metadata group");
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start_test_replica};
     use crate::table::{FjallStore, write_snapshot};
     use std::collections::BTreeMap;
     use tokio::time::{sleep, timeout};
@@ -196,7 +196,7 @@ mod tests {
     async fn sole_replica_reports_damage_and_keeps_its_data() {
         let dir = tempfile::tempdir().unwrap();
         let replica_addresses = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &replica_addresses, dir.path()).await;
+        let server = start_test_replica(1, &replica_addresses, dir.path()).await;
         while !server
             .core
             .cluster_state
@@ -236,7 +236,7 @@ mod tests {
         std::fs::write(&table_file_path, &corrupted_bytes).unwrap();
 
         for _ in 0..2 {
-            let server = start(1, &replica_addresses, dir.path()).await;
+            let server = start_test_replica(1, &replica_addresses, dir.path()).await;
             let result = server
                 .core
                 .hosted_group(1)

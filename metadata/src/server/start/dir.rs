@@ -4,7 +4,7 @@
 use crate::raft::{GroupTables, StateMachine, tables_dir};
 use crate::raft_types::LogId;
 use crate::server::start::error::StartError;
-use crate::store::{Database, IdentityError, LogStore, ReplicaIdentity, StoreError, Writer};
+use crate::store::{IdentityError, LogDatabase, LogStore, ReplicaIdentity, StoreError, Writer};
 use crate::table::TableError;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,13 +13,13 @@ use tenfour_types::MetaGroupId;
 
 pub(in crate::server) struct OpenReplicaDirectory {
     pub(in crate::server) identity: ReplicaIdentity,
-    pub(in crate::server) database: Arc<Database>,
+    pub(in crate::server) database: Arc<LogDatabase>,
     pub(in crate::server) log_writer: Writer,
     /// The Raft groups that this replica hosts. A group created by a split is included only once it
     /// has started on this replica.
     pub(in crate::server) groups: Vec<GroupStorage>,
     /// The groups that have moved off this replica.
-    pub(in crate::server) departed_groups: BTreeSet<u16>,
+    pub(in crate::server) departed_group_ids: BTreeSet<u16>,
 }
 
 /// A group's log and tables.
@@ -41,14 +41,14 @@ impl OpenReplicaDirectory {
     ) -> Result<Self, StartError> {
         tenfour_metadata_client::dir::create_durably(dir)?;
         let log_dir = dir.join("log");
-        let stored_identity = ReplicaIdentity::read(dir, &expected_identity)?;
+        let stored_identity = ReplicaIdentity::read_and_check(dir, &expected_identity)?;
         if stored_identity.is_some() && !log_dir.join("db").exists() {
             return Err(IdentityError::LogStoreMissing {
                 dir: dir.to_owned(),
             }
             .into());
         }
-        let database = Arc::new(Database::open(&log_dir)?);
+        let database = Arc::new(LogDatabase::open(&log_dir)?);
         let identity = match stored_identity {
             Some(stored_identity) => {
                 stored_identity.check_log_store(dir, &database)?;
@@ -67,9 +67,9 @@ impl OpenReplicaDirectory {
         };
         let split_group_ids = log_states
             .keys()
-            .filter(|group_id| **group_id > identity.index_groups)
+            .filter(|group_id| **group_id > identity.object_group_count)
             .filter(has_started);
-        let group_ids: Vec<u16> = (0..=identity.index_groups)
+        let group_ids: Vec<u16> = (0..=identity.object_group_count)
             .chain(split_group_ids.copied())
             .collect();
         // A departure record is written when a group moves off this replica. The record remains if
@@ -88,9 +88,9 @@ impl OpenReplicaDirectory {
                 .departure
                 .is_some_and(|departure| !departure.is_cleaned_up || has_no_local_data())
         };
-        let (departed_groups, hosted_groups): (BTreeSet<u16>, BTreeSet<u16>) =
+        let (departed_group_ids, hosted_group_ids): (BTreeSet<u16>, BTreeSet<u16>) =
             group_ids.into_iter().partition(has_moved_away);
-        for group_id in hosted_groups.into_iter().map(MetaGroupId) {
+        for group_id in hosted_group_ids.into_iter().map(MetaGroupId) {
             let log_state = log_states.remove(&group_id.0).unwrap_or_default();
             let damaged_tables_error = |reason| StartError::DamagedTables {
                 group: group_id,
@@ -130,7 +130,7 @@ impl OpenReplicaDirectory {
             database,
             log_writer,
             groups,
-            departed_groups,
+            departed_group_ids,
         })
     }
 }
@@ -139,13 +139,13 @@ impl OpenReplicaDirectory {
 /// applied. Also returns the id of the last applied entry. Uses blocking I/O.
 fn open_state_machine(
     group_id: MetaGroupId,
-    database: &Arc<Database>,
+    database: &Arc<LogDatabase>,
     dir: &Path,
     last_purged: Option<LogId>,
 ) -> Result<(StateMachine, Option<LogId>), StartError> {
     let state_machine =
         StateMachine::open(group_id, GroupTables::open(group_id.0, database, dir)?, dir)?;
-    let last_applied = state_machine.last_applied()?;
+    let last_applied = state_machine.last_applied_log_id()?;
     if last_applied.map(|id| id.index) >= last_purged.map(|id| id.index) {
         return Ok((state_machine, last_applied));
     }

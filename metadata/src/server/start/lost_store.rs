@@ -5,7 +5,7 @@
 //! querying its peers, a replica can therefore tell whether its store was recreated.
 
 use crate::server::ReplicaCore;
-use crate::server::greeting::{GREET_TIMEOUT, wait_for_greeting};
+use crate::server::greeting::{IDENTIFY_TIMEOUT, wait_for_greeting};
 use crate::server::start::error::StartError;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -52,7 +52,7 @@ async fn retry_lost_store_check(core: Arc<ReplicaCore>, policy: EmptyStorePolicy
                 return core.report_fatal_error(StartError::LostStore { id: core.id }.to_string());
             }
             Some(false) => return,
-            None => tokio::time::sleep(GREET_TIMEOUT.scaled()).await,
+            None => tokio::time::sleep(IDENTIFY_TIMEOUT.scaled()).await,
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy)
         return Some(false);
     }
     let verdict = tokio::time::timeout(
-        GREET_TIMEOUT.scaled(),
+        IDENTIFY_TIMEOUT.scaled(),
         query_peers(core, policy, Duration::MAX),
     )
     .await
@@ -80,7 +80,7 @@ pub(super) enum PeerVerdict {
     /// a cluster exists and the policy is `AlwaysLost`.
     StoreLost,
     /// The replica's id belongs to a member with the same incarnation.
-    SameIncarnation,
+    Member,
     /// A cluster exists, but no member has the replica's id.
     NotMember,
     /// All peers responded, and none belongs to a cluster.
@@ -89,11 +89,11 @@ pub(super) enum PeerVerdict {
 
 /// Asks all peers about this replica. Returns as soon as a peer lists this replica's id as a
 /// member, or when all peers have responded. After a peer has reported a cluster, waits at most
-/// `grace_period` for each further response.
+/// `remaining_peers_timeout` for each further response.
 pub(super) async fn query_peers(
     core: &ReplicaCore,
     policy: EmptyStorePolicy,
-    grace_period: Duration,
+    remaining_peers_timeout: Duration,
 ) -> PeerVerdict {
     // Query concurrently, so that an unresponsive peer does not delay the others.
     let mut greeting_futures: FuturesUnordered<_> = core
@@ -106,13 +106,13 @@ pub(super) async fn query_peers(
         tokio::time::timeout(response_timeout, greeting_futures.next()).await
     {
         if let Some((_, incarnation)) = greeting
-            .members
+            .member_ids_and_incarnations
             .iter()
             .find(|(member_id, _)| *member_id == core.id)
         {
             let is_same_incarnation = *incarnation == core.incarnation;
             return if is_same_incarnation {
-                PeerVerdict::SameIncarnation
+                PeerVerdict::Member
             } else {
                 PeerVerdict::StoreLost
             };
@@ -121,7 +121,7 @@ pub(super) async fn query_peers(
             if policy == EmptyStorePolicy::AlwaysLost {
                 return PeerVerdict::StoreLost;
             }
-            (verdict, response_timeout) = (PeerVerdict::NotMember, grace_period);
+            (verdict, response_timeout) = (PeerVerdict::NotMember, remaining_peers_timeout);
         }
     }
     verdict

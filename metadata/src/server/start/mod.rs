@@ -11,7 +11,7 @@ mod rejoin;
 
 pub use error::StartError;
 
-use crate::raft::{ClusterQueryHandler, PeerLinks, send_heartbeats};
+use crate::raft::{ClusterQueryHandler, PeerLinks, run_combined_heartbeats};
 use crate::server::cluster::ClusterGroupState;
 use crate::server::groups::HostedGroups;
 use crate::server::leader::detector::HeartbeatTimeouts;
@@ -25,7 +25,7 @@ use crate::server::{
     service, shrink,
 };
 use crate::state::cluster_level;
-use crate::store::{Database, ReplicaIdentity, Writer};
+use crate::store::{LogDatabase, ReplicaIdentity, Writer};
 use crate::table::Table;
 use dir::{GroupStorage, OpenReplicaDirectory};
 use lost_store::EmptyStorePolicy;
@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tenfour_metadata_client::api::ClusterQuery;
 use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
-use tenfour_metadata_client::net::{Hello, Identity as LinkIdentity, Role};
+use tenfour_metadata_client::net::{Hello, LocalIdentity as LinkIdentity, Role};
 use tenfour_types::bugs::{self, RAFT_PANIC_FILE};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 use tenfour_types::{Level, MetaGroupId, Scaled};
@@ -120,10 +120,10 @@ async fn try_start_replica(
     let local_addr = listener.local_addr()?;
     let replica_dir = {
         let expected_identity = ReplicaIdentity {
-            cluster: config.cluster,
-            replica: config.id,
+            cluster_id: config.cluster,
+            replica_id: config.id,
             incarnation: rand::random(),
-            index_groups: config.index_group_count,
+            object_group_count: config.index_group_count,
         };
         let dir = config.dir.clone();
         tokio::task::spawn_blocking(move || {
@@ -135,19 +135,19 @@ async fn try_start_replica(
     let OpenReplicaDirectory {
         identity,
         database,
-        log_writer: writer,
-        groups: mut open_groups,
-        departed_groups,
+        log_writer,
+        groups: mut group_storages,
+        departed_group_ids,
     } = replica_dir;
-    let cluster_group = open_groups
+    let cluster_group_storage = group_storages
         .first()
         .ok_or_else(|| io::Error::other("the replica's directory contains no metadata groups"))?;
-    let (state_machine, is_bootstrapped) = (
-        cluster_group.state_machine.clone(),
-        cluster_group.log_store.is_initialised(),
+    let (cluster_state_machine, is_bootstrapped) = (
+        cluster_group_storage.state_machine.clone(),
+        cluster_group_storage.log_store.is_initialised(),
     );
     let (cluster_feature_level, max_supported_level) = (
-        state_machine.read(|table, _| cluster_level(table))?,
+        cluster_state_machine.read(|table, _| cluster_level(table))?,
         Level::process_max(),
     );
     if cluster_feature_level > max_supported_level {
@@ -156,10 +156,10 @@ async fn try_start_replica(
             max_level: max_supported_level,
         });
     }
-    for group in &mut open_groups {
-        group
+    for group_storage in &mut group_storages {
+        group_storage
             .log_store
-            .reconcile_with_copied_tables(group.last_applied)
+            .reconcile_with_copied_tables(group_storage.last_applied)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
     }
@@ -175,7 +175,7 @@ async fn try_start_replica(
     other_peer_addresses.remove(&config.id);
     let peer_links = Arc::new(PeerLinks::new(link_identity.clone(), other_peer_addresses));
     let cluster_state = Arc::new(ClusterGroupState::new(
-        state_machine,
+        cluster_state_machine,
         config.node_suspect_after.scaled(),
         config.node_out_after.map(Scaled::scaled),
     ));
@@ -198,34 +198,35 @@ async fn try_start_replica(
         peer_links: Arc::clone(&peer_links),
         cluster_query_handler,
         database: Arc::clone(&database),
-        log_writer: writer.clone(),
+        log_writer: log_writer.clone(),
         dir: config.dir.clone(),
     });
     let mut started_groups = Vec::new();
     for GroupStorage {
-        group_id: group,
-        log_store: log,
+        group_id,
+        log_store,
         state_machine,
         ..
-    } in open_groups
+    } in group_storages
     {
         started_groups.push(
             group_factory
-                .start(group, log, state_machine)
+                .start_group(group_id, log_store, state_machine)
                 .await
                 .map_err(|error| StartError::Raft(error.to_string()))?,
         );
     }
-    let known_group_ids = (1..=identity.index_groups).chain(departed_groups.iter().copied());
+    let known_group_ids =
+        (1..=identity.object_group_count).chain(departed_group_ids.iter().copied());
     let known_group_ids: BTreeSet<u16> = known_group_ids
         .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
-    let groups_known_at_startup = known_group_ids
+    let startup_group_ids = known_group_ids
         .into_iter()
         .filter(|group_id| *group_id > 0)
         .map(MetaGroupId)
         .collect();
-    let groups = HostedGroups::new(started_groups.remove(0), started_groups, departed_groups);
+    let groups = HostedGroups::new(started_groups.remove(0), started_groups, departed_group_ids);
     let core = Arc::new(ReplicaCore {
         id: config.id,
         incarnation: identity.incarnation,
@@ -247,77 +248,83 @@ async fn try_start_replica(
         split_log_pin: splits::SplitLogPin::default(),
         join_handler: config.join_handler.clone(),
         groups,
-        startup_group_ids: groups_known_at_startup,
+        startup_group_ids,
         cluster_state,
         fatal_error_tx: watch::Sender::new(None),
     });
     let mut tasks = JoinSet::new();
-    let supervise = |task_name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
+    let with_panic_guard = |task_name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
         Arc::clone(&core).run_with_panic_guard(task_name, task)
     };
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "listener",
         Box::pin(service::accept_connections(Arc::clone(&core), listener)),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "group monitor",
         Box::pin(monitor_groups(
             Arc::clone(&core),
             Arc::clone(&database),
-            writer.clone(),
+            log_writer.clone(),
             config.dir.clone(),
         )),
     ));
-    let heartbeat_task = send_heartbeats(Arc::clone(&core.peer_links), config.timing);
-    tasks.spawn(supervise("heartbeats", Box::pin(heartbeat_task)));
-    tasks.spawn(supervise(
+    let heartbeat_task = run_combined_heartbeats(Arc::clone(&core.peer_links), config.timing);
+    tasks.spawn(with_panic_guard("heartbeats", Box::pin(heartbeat_task)));
+    tasks.spawn(with_panic_guard(
         "table damage monitor",
         Box::pin(damaged_tables::stop_when_tables_damaged(Arc::clone(&core))),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "group 0 view updater",
         Box::pin(Arc::clone(&core.cluster_state).publish_applied_versions()),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "failure detector",
         Box::pin(detector::run(Arc::clone(&core))),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "level monitor",
         Box::pin(levels::monitor_feature_levels(Arc::clone(&core))),
     ));
     let compaction_task = shrink::compact_periodically(Arc::clone(&core), Arc::clone(&database));
-    tasks.spawn(supervise("table compactor", Box::pin(compaction_task)));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
+        "table compactor",
+        Box::pin(compaction_task),
+    ));
+    tasks.spawn(with_panic_guard(
         "balancer",
         Box::pin(balancer::run_balancer(Arc::clone(&core))),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "cluster clock",
         Box::pin(time::maintain_cluster_time(Arc::clone(&core))),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "split coordinator",
         Box::pin(splits::lead(Arc::clone(&core))),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "split follower",
         Box::pin(splits::follow(
             Arc::clone(&core),
             Arc::clone(&group_factory),
         )),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "group host",
         Box::pin(locations::host(Arc::clone(&core), group_factory)),
     ));
-    tasks.spawn(supervise(
+    tasks.spawn(with_panic_guard(
         "group mover",
         Box::pin(locations::lead(Arc::clone(&core))),
     ));
     let marker_task =
         bootstrap_marker::write_markers_when_bootstrapped(Arc::clone(&core), config.clone());
-    tasks.spawn(supervise("bootstrap marker writer", Box::pin(marker_task)));
+    tasks.spawn(with_panic_guard(
+        "bootstrap marker writer",
+        Box::pin(marker_task),
+    ));
     fences::spawn_fence_drivers(&core, &mut tasks);
     backfill::spawn_backfills(&core, &mut tasks);
     let bootstrap_result = bootstrap::bootstrap_if_configured(
@@ -330,12 +337,12 @@ async fn try_start_replica(
     .await;
     if bootstrap_result.is_ok() && empty_store_policy != EmptyStorePolicy::LostIfMember {
         let rejoin_task = rejoin::rejoin_groups(Arc::clone(&core));
-        tasks.spawn(supervise("rejoin task", Box::pin(rejoin_task)));
+        tasks.spawn(with_panic_guard("rejoin task", Box::pin(rejoin_task)));
     }
     let server = MetadataServer {
         core,
         database,
-        log_writer: writer,
+        log_writer,
         local_addr,
         tasks,
     };
@@ -374,18 +381,18 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
 /// - Deletes abandoned incoming snapshots.
 async fn monitor_groups(
     core: Arc<ReplicaCore>,
-    database: Arc<Database>,
+    database: Arc<LogDatabase>,
     log_writer: Writer,
     dir: PathBuf,
 ) {
     let writer_failure = log_writer.failure();
     drop(log_writer);
     let mut joint_consensus_monitor = JointConsensusMonitor::default();
-    let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
+    let mut monitor_interval = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {
         let failure_reason = tokio::select! {
             reason = writer_failure.wait() => Some(reason.to_string()),
-            _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
+            _ = monitor_interval.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
         // Check that the data directory still exists, even if nothing has failed. A missing
         // directory takes precedence as the reported reason, since it explains any other failure.
@@ -402,8 +409,8 @@ async fn monitor_groups(
         }
         let free_bytes = database.free_disk_bytes().unwrap_or(u64::MAX);
         for group in core.groups.iter() {
-            let pinned_index = splits::pinned_log_index(&core, &group, free_bytes);
-            group.checkpoint_if_due(pinned_index).await;
+            let pinned_log_index = splits::pinned_log_index(&core, &group, free_bytes);
+            group.maybe_checkpoint_and_purge(pinned_log_index).await;
         }
         joint_consensus_monitor.poll(&core, Instant::now());
         core.incoming_snapshots.drop_expired(Instant::now());

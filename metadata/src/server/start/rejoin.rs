@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::client::{
-    GroupStatus, Metadata, MetadataConfig, MetadataError, MetadataStatus,
+    GroupStatus, Metadata, MetadataClientOptions, MetadataError, MetadataStatus,
 };
 use tenfour_types::{MetaGroupId, Scaled};
 
@@ -78,9 +78,9 @@ pub(in crate::server) async fn reset_with_new_id(
 /// only if `replace_lost` is set. This function then creates the file.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let stored_identity = ReplicaIdentity::read_unchecked(&config.dir)
-        .filter(|stored_identity| stored_identity.cluster == config.cluster);
+        .filter(|stored_identity| stored_identity.cluster_id == config.cluster);
     let Some(stored_id) = stored_identity
-        .map(|stored_identity| stored_identity.replica)
+        .map(|stored_identity| stored_identity.replica_id)
         .filter(|id| *id != config.id)
     else {
         return false;
@@ -139,7 +139,7 @@ fn set_replica_id(config: &mut MetadataServerConfig, new_id: u64) {
 /// Waits until every group has a majority without this replica, and returns a replica id that is
 /// higher than any known id.
 async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
-    let metadata = Metadata::unconnected(&MetadataConfig {
+    let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: config.cluster,
         cluster_key: config.cluster_key.clone(),
         replica_addresses: config.other_peer_addresses(),
@@ -147,7 +147,7 @@ async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<
     });
     let deadline = Instant::now() + PEER_MAJORITY_TIMEOUT.scaled();
     loop {
-        let quorum_problem = match metadata.status().await {
+        let quorum_problem = match metadata_client.status().await {
             Ok(status) => match describe_missing_quorum(&status) {
                 None => return Ok(next_free_id(&status, config)),
                 Some(quorum_problem) => quorum_problem,
@@ -232,9 +232,9 @@ fn is_known_group(core: &ReplicaCore, group_id: MetaGroupId) -> bool {
 /// Asks every group to admit this replica in place of the lost member that had the same address.
 /// Idempotent.
 pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
-    let metadata = Metadata::unconnected(&MetadataConfig {
+    let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,
-        cluster_key: core.link_identity.key.clone(),
+        cluster_key: core.link_identity.cluster_key.clone(),
         replica_addresses: core
             .peers
             .get(&core.id)
@@ -247,12 +247,12 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
     let mut next_group_id = 0;
     // Rejoin the cluster configuration group (group 0) first, since it lists the groups that were
     // created by splits.
-    while let Some(group) =
-        Some(MetaGroupId(next_group_id)).filter(|group| is_known_group(&core, *group))
+    while let Some(group_id) =
+        Some(MetaGroupId(next_group_id)).filter(|group_id| is_known_group(&core, *group_id))
     {
         let mut last_logged_reason = String::new();
         loop {
-            let result = metadata.rejoin_group(group, core.id).await;
+            let result = metadata_client.rejoin_group(group_id, core.id).await;
             // Stop if the new id now belongs to another replica. That replica may have lost its
             // store at the same time, and claimed the id first.
             if was_store_lost(&core, EmptyStorePolicy::AlreadyReplaced).await == Some(true) {
@@ -262,7 +262,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
             let reason = error.to_string();
             if matches!(error, MetadataError::Rejected(_)) && reason != last_logged_reason {
                 tracing::warn!(
-                    %group,
+                    group = %group_id,
                     reason,
                     "this replica is rejoining the cluster, but a metadata group has not accepted \
                      it yet; will retry"

@@ -53,7 +53,7 @@ pub fn reset_series_after_restore(
 ) -> Result<(), TableError> {
     let BackupSeries {
         backups: mut stored_backups,
-        full_backups: mut full_backups,
+        mut full_backups,
     } = load_backup_series(table)?;
     if full_backups != FullBackups::default() {
         (full_backups.last_started_number, full_backups.series_id) = (0, 0);
@@ -116,7 +116,7 @@ pub(super) fn start_full_backup(
     if let Ok(ClusterSuccess::BackupNumber(backup_number)) = reply {
         let BackupSeries {
             backups,
-            full_backups: mut full_backups,
+            mut full_backups,
         } = load_backup_series(txn.table)?;
         (
             full_backups.last_started_number,
@@ -129,7 +129,7 @@ pub(super) fn start_full_backup(
 
 /// Records a completed backup, below feature level 3. Rejects the backup if a later one has already
 /// completed, because the data of such a superseded backup may be partly deleted.
-pub(super) fn finish(
+pub(super) fn finish_standalone_backup(
     txn: &mut ClusterTxn<'_>,
     backup: &BackupInfo,
 ) -> Result<ClusterReply, TableError> {
@@ -158,7 +158,7 @@ pub(super) fn finish(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Like `finish`, for feature level 3 and later, where the backup may be incremental.
+/// Like `finish_standalone_backup`, for feature level 3 and later, where the backup may be incremental.
 /// `finished_backup.lost_disks` is `Some` only for a full backup.
 pub(super) fn finish_backup_in_series(
     txn: &mut ClusterTxn<'_>,
@@ -166,13 +166,13 @@ pub(super) fn finish_backup_in_series(
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
         backups: mut stored_backups,
-        full_backups: mut full_backups,
+        mut full_backups,
     } = load_backup_series(txn.table)?;
     let FinishedBackup {
         backup,
         series_id,
         lost_disks,
-        retention_start_ms: keep_from_ms,
+        retention_start_ms,
     } = finished_backup;
     let is_still_current = match lost_disks {
         Some(_) => {
@@ -233,7 +233,7 @@ pub(super) fn finish_backup_in_series(
             .iter_mut()
             .for_each(|older_backup| older_backup.applied_indexes = Vec::new());
     }
-    let expired_count = count_expired(&full_backups.retained, *keep_from_ms);
+    let expired_count = count_expired_full_backups(&full_backups.retained, *retention_start_ms);
     full_backups.retained.drain(..expired_count);
     if let Some(oldest_full_backup) = full_backups.retained.first().filter(|_| expired_count > 0) {
         stored_backups.retained.retain(|retained_backup| {
@@ -248,10 +248,10 @@ pub(super) fn finish_backup_in_series(
 /// Returns how many of the oldest full backups are not needed to restore to the time `retention_start_ms`
 /// or later. The result is clamped so that at least `FULL_BACKUPS_RETAINED_MIN` and at most
 /// `FULL_BACKUPS_RETAINED_MAX` full backups remain.
-fn count_expired(full_backups: &[FullBackup], keep_from_ms: u64) -> usize {
+fn count_expired_full_backups(full_backups: &[FullBackup], retention_start_ms: u64) -> usize {
     let expired_by_age_count = full_backups
         .iter()
-        .rposition(|full_backup| full_backup.taken_ms <= keep_from_ms)
+        .rposition(|full_backup| full_backup.taken_ms <= retention_start_ms)
         .unwrap_or(0);
     expired_by_age_count
         .max(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MAX))

@@ -14,15 +14,15 @@ pub(super) fn load_mark(table: &dyn Table) -> Result<Option<StateMark>, TableErr
     rows::get(table, Space::State, &keys::state(tag::STATE_MARK))
 }
 
-/// Stores `new_mark` if there is no mark yet, or if the current mark's id is `expected_mark`.
+/// Stores `new_mark` if there is no mark yet, or if the current mark's id is `expected_mark_id`.
 /// Returns the mark that is in effect afterwards.
 pub(super) fn compare_and_swap_mark(
     txn: &mut ClusterTxn<'_>,
-    expected_mark: Option<u128>,
+    expected_mark_id: Option<u128>,
     new_mark: StateMark,
 ) -> Result<ClusterReply, TableError> {
     let current_mark = load_mark(txn.table)?;
-    if let Some(existing_mark) = current_mark.filter(|current| Some(current.id) != expected_mark) {
+    if let Some(existing_mark) = current_mark.filter(|mark| Some(mark.id) != expected_mark_id) {
         return Ok(Ok(ClusterSuccess::StateMark(existing_mark)));
     }
     rows::put(

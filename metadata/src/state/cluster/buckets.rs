@@ -40,10 +40,10 @@ pub(super) fn create(
     created_ms: u64,
     initial_settings: &BucketSettings,
 ) -> Result<ClusterReply, TableError> {
-    if let Err(error) =
+    if let Err(rejection) =
         settings::check_settings_change(txn, owner_access_key, None, initial_settings)?
     {
-        return Ok(Err(error));
+        return Ok(Err(rejection));
     }
     if txn
         .table
@@ -104,11 +104,11 @@ pub(super) fn change_settings(
 
 /// Stores each metadata group's share of a bucket's quota. Rejected if the bucket's quota no longer
 /// equals `expected_quota`, the value from which the shares were computed.
-pub(super) fn allocate_quota(
+pub(super) fn check_and_distribute_quota(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
     expected_quota: Quota,
-    revision: u64,
+    base_revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
     if find_by_id(txn, bucket_id)?.is_none() {
@@ -117,7 +117,7 @@ pub(super) fn allocate_quota(
     if Quota::from_settings(&settings::load_settings(txn.table, bucket_id)?) != expected_quota {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
-    shares::distribute_quota(txn, bucket_id, revision, shares)
+    shares::distribute_quota(txn, bucket_id, base_revision, shares)
 }
 
 pub(super) fn close_for_removal(
@@ -160,7 +160,7 @@ pub(super) fn remove_or_reopen(
         unindex_and_uncount_bucket(txn, &row.bucket)?;
         txn.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
         settings::save_settings(txn, bucket_id, &BucketSettings::default())?;
-        shares::remove_revision(txn, bucket_id);
+        shares::remove_quota_revision(txn, bucket_id);
         txn.append_fence(&Fence::BucketRemoved(bucket_id))?;
     } else {
         row.bucket.state = BucketState::Open;
@@ -175,12 +175,12 @@ pub(super) fn remove_or_reopen(
 /// key does not inherit them.
 pub(super) fn transfer_ownership(
     txn: &mut ClusterTxn<'_>,
-    old_owner: &str,
-    new_owner: &str,
+    old_owner_access_key: &str,
+    new_owner_access_key: &str,
 ) -> Result<(), TableError> {
-    for mut row in scan_buckets(txn.table, |bucket| bucket.owner == old_owner)? {
+    for mut row in scan_buckets(txn.table, |bucket| bucket.owner == old_owner_access_key)? {
         unindex_and_uncount_bucket(txn, &row.bucket)?;
-        new_owner.clone_into(&mut row.bucket.owner);
+        new_owner_access_key.clone_into(&mut row.bucket.owner);
         save_bucket_row(txn, &row)?;
         index_and_count_bucket(txn, &row.bucket)?;
     }

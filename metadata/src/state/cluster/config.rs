@@ -35,7 +35,7 @@ pub fn cluster_config_from_base(
     table: &dyn Table,
     base_config: &Arc<Config>,
 ) -> Result<Arc<Config>, TableError> {
-    match read_updates(table, base_config.version, usize::MAX)? {
+    match read_changed_entries(table, base_config.version, usize::MAX)? {
         Some(batch) if batch.version == base_config.version => Ok(Arc::clone(base_config)),
         Some(batch) => Ok(Arc::new(Config::clone(base_config).apply_batch(batch))),
         None => cluster_config(table),
@@ -56,7 +56,7 @@ pub fn config_updates(
     table: &dyn Table,
     base_version: ConfigVersion,
 ) -> Result<Option<ConfigBatch>, TableError> {
-    read_updates(table, base_version, BATCH_TARGET_BYTES)
+    read_changed_entries(table, base_version, BATCH_TARGET_BYTES)
 }
 
 /// Returns a batch that contains only the current config version and the assignment of key slots to
@@ -123,7 +123,7 @@ fn read_page(
     Ok(batch)
 }
 
-fn read_updates(
+fn read_changed_entries(
     table: &dyn Table,
     base_version: ConfigVersion,
     max_bytes: usize,

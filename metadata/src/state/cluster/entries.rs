@@ -108,10 +108,10 @@ impl ClusterTxn<'_> {
     /// Initializes the entry count by counting the entries that were written before the feature
     /// level was raised to `CONFIG_ENTRIES_LEVEL`.
     pub(super) fn init_entry_count(&mut self) -> Result<(), TableError> {
-        let mut count = 0u64;
+        let mut entry_count = 0u64;
         for tag in CONFIG_ENTRY_TAGS {
             rows::scan_prefix(self.table, Space::State, &[tag], &[tag], &mut |_, _| {
-                count += 1;
+                entry_count += 1;
                 Ok(ScanControl::Continue)
             })?;
         }
@@ -119,7 +119,7 @@ impl ClusterTxn<'_> {
             self.table,
             Space::State,
             keys::state(tag::CONFIG_ENTRY_COUNT),
-            &count,
+            &entry_count,
         )
     }
 

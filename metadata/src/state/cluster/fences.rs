@@ -10,15 +10,15 @@ use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
-/// Returns up to `max_fences` fences that `group` has not committed, in order. The leader of group 0
-/// commits each one to `group` as `IndexCommand::Fence`, and then reports the last one with
+/// Returns up to `max_fences` fences that `group_id` has not committed, in order. The leader of group 0
+/// commits each one to `group_id` as `IndexCommand::Fence`, and then reports the last one with
 /// `ClusterCommand::FenceDone`.
 pub fn pending_fences(
     table: &dyn Table,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     max_fences: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
-    let start_key = keys::state_with_number(tag::FENCE, last_committed_fence(table, group)? + 1);
+    let start_key = keys::state_with_number(tag::FENCE, last_committed_fence(table, group_id)? + 1);
     let mut fences = Vec::new();
     rows::scan_prefix(
         table,
@@ -36,15 +36,15 @@ pub fn pending_fences(
     Ok(fences)
 }
 
-/// Returns the number of the last fence that `group` has committed.
+/// Returns the number of the last fence that `group_id` has committed.
 pub(super) fn last_committed_fence(
     table: &dyn Table,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
 ) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::last_committed_fence(group))?.unwrap_or(0))
+    Ok(rows::get(table, Space::State, &keys::last_committed_fence(group_id))?.unwrap_or(0))
 }
 
-/// Sets where group 0 resumes forwarding fences to each group. `committed_fences` holds each
+/// Sets where group 0 resumes forwarding fences to each group. `last_fence_by_group` holds each
 /// group's last committed fence, as read from that group's own tables. Used when restoring from a
 /// single replica, whose groups may be at different fences.
 ///
@@ -52,11 +52,11 @@ pub(super) fn last_committed_fence(
 /// of group 0, or needs fences that group 0 has already discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
-    committed_fences: &[(MetaGroupId, u64)],
+    last_fence_by_group: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
     let last_fence_number = ClusterCounters::load(table)?.last_fence_number;
-    for &(group, committed_fence) in committed_fences {
-        let mut next_fence_number = committed_fence.saturating_add(1);
+    for &(group_id, committed_fence_number) in last_fence_by_group {
+        let mut next_fence_number = committed_fence_number.saturating_add(1);
         let start_key = keys::state_with_number(tag::FENCE, next_fence_number);
         rows::scan_prefix(
             table,
@@ -74,13 +74,13 @@ pub fn resume_fences(
             },
         )?;
         if next_fence_number != last_fence_number + 1 {
-            return Ok(Some(group));
+            return Ok(Some(group_id));
         }
         rows::put(
             table,
             Space::State,
-            keys::last_committed_fence(group),
-            &committed_fence,
+            keys::last_committed_fence(group_id),
+            &committed_fence_number,
         )?;
     }
     Ok(None)
@@ -88,7 +88,7 @@ pub fn resume_fences(
 
 /// Records that `group` has committed all fences up to `fence_number`, and discards the fences that
 /// all groups have committed.
-pub(super) fn mark_committed(
+pub(super) fn mark_fences_committed(
     txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     fence_number: u64,
@@ -106,10 +106,12 @@ pub(super) fn mark_committed(
         keys::last_committed_fence(group),
         &fence_number,
     )?;
-    let mut min_committed_fence = fence_number;
-    for group_id in 1..=group_count {
-        min_committed_fence =
-            min_committed_fence.min(last_committed_fence(txn.table, MetaGroupId(group_id))?);
+    let mut min_committed_number = fence_number;
+    for other_group_id in 1..=group_count {
+        min_committed_number = min_committed_number.min(last_committed_fence(
+            txn.table,
+            MetaGroupId(other_group_id),
+        )?);
     }
     let mut obsolete_keys = Vec::new();
     rows::scan_prefix(
@@ -118,7 +120,7 @@ pub(super) fn mark_committed(
         &[tag::FENCE],
         &[tag::FENCE],
         &mut |key, _| {
-            if parse_key_number(key)? > min_committed_fence {
+            if parse_key_number(key)? > min_committed_number {
                 return Ok(ScanControl::Stop);
             }
             obsolete_keys.push(key.to_vec());

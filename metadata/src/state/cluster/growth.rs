@@ -39,7 +39,7 @@ pub(super) fn admit_nodes(
         if node_info.state == NodeState::Out {
             return Ok(Err(ClusterRejection::NodeIsOut(node_id)));
         }
-        transition_disks(
+        change_disk_states(
             &mut map,
             node_id,
             &[DiskState::Held, DiskState::Draining],
@@ -61,7 +61,7 @@ pub(super) fn allow_commits_to_nodes(
         .disks
         .iter()
         .filter(|(_, disk)| node_ids.contains(&disk.node));
-    let disk_ids: Vec<DiskId> = node_disks.map(|(id, _)| *id).collect();
+    let disk_ids: Vec<DiskId> = node_disks.map(|(disk_id, _)| *disk_id).collect();
     if disk_ids.is_empty() {
         Ok(())
     } else {
@@ -73,16 +73,16 @@ pub(super) fn allow_commits_to_nodes(
 /// few at a time.
 pub(super) fn drain_node(
     txn: &mut ClusterTxn<'_>,
-    node: NodeId,
+    node_id: NodeId,
 ) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    if !map.nodes.contains_key(&node) {
+    if !map.nodes.contains_key(&node_id) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    transition_disks(
+    change_disk_states(
         &mut map,
-        node,
+        node_id,
         &[DiskState::Held, DiskState::Up],
         DiskState::Draining,
     );
@@ -92,37 +92,37 @@ pub(super) fn drain_node(
     publish_map(txn, &old_map, map)
 }
 
-/// Moves the slots of `old_node` to `new_node`, which must not have been admitted yet. This admits
-/// `new_node` and drains `old_node`.
+/// Moves the slots of `old_node_id` to `new_node_id`, which must not have been admitted yet. This admits
+/// `new_node_id` and drains `old_node_id`.
 pub(super) fn start_node_replacement(
     txn: &mut ClusterTxn<'_>,
-    old_node: NodeId,
-    new_node: NodeId,
+    old_node_id: NodeId,
+    new_node_id: NodeId,
 ) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    if !map.nodes.contains_key(&old_node) || !map.nodes.contains_key(&new_node) {
+    if !map.nodes.contains_key(&old_node_id) || !map.nodes.contains_key(&new_node_id) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
     let mut new_disks = map
         .disks
         .values()
-        .filter(|disk| disk.node == new_node)
+        .filter(|disk| disk.node == new_node_id)
         .peekable();
-    if old_node == new_node
+    if old_node_id == new_node_id
         || new_disks.peek().is_none()
         || new_disks.any(|disk| disk.state != DiskState::Held)
     {
-        return Ok(Err(ClusterRejection::NotAwaitingAdmission(new_node)));
+        return Ok(Err(ClusterRejection::NotAwaitingAdmission(new_node_id)));
     }
-    transition_disks(&mut map, new_node, &[DiskState::Held], DiskState::Up);
-    transition_disks(
+    change_disk_states(&mut map, new_node_id, &[DiskState::Held], DiskState::Up);
+    change_disk_states(
         &mut map,
-        old_node,
+        old_node_id,
         &[DiskState::Up, DiskState::Held],
         DiskState::Draining,
     );
-    map.groups = replace_node(&map, old_node, new_node);
+    map.groups = replace_node(&map, old_node_id, new_node_id);
     publish_map(txn, &old_map, map)
 }
 
@@ -131,29 +131,32 @@ pub(super) fn start_node_replacement(
 /// order. This command is rejected if any slot still references the node's disks.
 pub(super) fn prepare_node_removal(
     txn: &mut ClusterTxn<'_>,
-    node: NodeId,
+    node_id: NodeId,
 ) -> Result<ClusterReply, TableError> {
     let map = load(txn.table)?;
-    Ok(match disks_of_removable_node(&map, node) {
+    Ok(match disks_of_removable_node(&map, node_id) {
         Ok(disk_ids) => {
             txn.append_fence(&Fence::DisksClosed(disk_ids))?;
             Ok(ClusterSuccess::Done)
         }
-        Err(error) => Err(error),
+        Err(rejection) => Err(rejection),
     })
 }
 
 /// Permanently removes a node from the map. Rejected if any slot still references its disks.
-pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn remove(
+    txn: &mut ClusterTxn<'_>,
+    node_id: NodeId,
+) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    let disk_ids = match disks_of_removable_node(&map, node) {
+    let disk_ids = match disks_of_removable_node(&map, node_id) {
         Ok(disk_ids) => disk_ids,
-        Err(error) => return Ok(Err(error)),
+        Err(rejection) => return Ok(Err(rejection)),
     };
-    map.nodes.remove(&node);
+    map.nodes.remove(&node_id);
     map.disks.retain(|id, _| !disk_ids.contains(id));
-    rows::put(txn.table, Space::State, keys::removed_node(node), &())?;
+    rows::put(txn.table, Space::State, keys::removed_node(node_id), &())?;
     for disk_id in &disk_ids {
         rows::put(txn.table, Space::State, keys::removed_disk(*disk_id), &())?;
     }
@@ -165,36 +168,33 @@ pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterRe
 /// slot may reference its disks.
 fn disks_of_removable_node(
     map: &ClusterMap,
-    node_id: NodeId,
+    node: NodeId,
 ) -> Result<Vec<DiskId>, ClusterRejection> {
-    let node_info = map
-        .nodes
-        .get(&node_id)
-        .ok_or(ClusterRejection::NoSuchNode)?;
-    let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node_id);
+    let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
+    let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node);
     if node_info.state != NodeState::Out
         && node_disks().any(|(_, disk)| disk.state == DiskState::Up)
     {
-        return Err(ClusterRejection::NotDrained(node_id));
+        return Err(ClusterRejection::NotDrained(node));
     }
     let disk_ids: Vec<DiskId> = node_disks().map(|(id, _)| *id).collect();
     match map.count_slots_referencing(&disk_ids) {
         0 => Ok(disk_ids),
         slot_count => Err(ClusterRejection::NodeStillNeeded {
-            node: node_id,
+            node,
             slots: slot_count as u32,
         }),
     }
 }
 
 /// Whether the node or any of the disks has been removed. Removed ids are never reused.
-pub fn was_removed(
+pub fn was_any_id_removed(
     table: &dyn Table,
-    node: NodeId,
+    node_id: NodeId,
     disks: &[(DiskId, u32)],
 ) -> Result<bool, TableError> {
     let mut is_removed = table
-        .get(Space::State, &keys::removed_node(node))?
+        .get(Space::State, &keys::removed_node(node_id))?
         .is_some();
     for (disk_id, _) in disks {
         is_removed |= table
@@ -206,13 +206,13 @@ pub fn was_removed(
 
 /// Returns the ids of all removed nodes and disks, sorted.
 pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<DiskId>), TableError> {
-    let nodes = ids_with_tag(table, tag::REMOVED_NODE)?
+    let node_ids = ids_with_tag(table, tag::REMOVED_NODE)?
         .into_iter()
         .map(NodeId);
-    let disks = ids_with_tag(table, tag::REMOVED_DISK)?
+    let disk_ids = ids_with_tag(table, tag::REMOVED_DISK)?
         .into_iter()
         .map(DiskId);
-    Ok((nodes.collect(), disks.collect()))
+    Ok((node_ids.collect(), disk_ids.collect()))
 }
 
 /// Returns the ids encoded in the row keys that start with the byte `tag`.
@@ -251,9 +251,9 @@ pub(super) fn move_slots(
         let slot = map
             .groups
             .get_mut(slot_move.placement_group.0 as usize)
-            .and_then(|placement_group| placement_group.slots.get_mut(slot_move.index.get()));
+            .and_then(|placement_group| placement_group.slots.get_mut(slot_move.shard_index.get()));
         if let Some(slot) = slot.filter(|slot| {
-            is_destination_up && slot.disk == slot_move.from && slot.sources.is_empty()
+            is_destination_up && slot.disk == slot_move.source_disk && slot.sources.is_empty()
         }) {
             *slot = slot.moved_to(slot_move.destination_disk, &old_map);
         }
@@ -279,24 +279,24 @@ pub fn rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::REBALANCE_RATE))?.unwrap_or_default())
 }
 
-fn transition_disks(
+fn change_disk_states(
     map: &mut ClusterMap,
-    node: NodeId,
+    node_id: NodeId,
     from_states: &[DiskState],
     to_state: DiskState,
 ) {
     let disks = map
         .disks
         .values_mut()
-        .filter(|disk| disk.node == node && from_states.contains(&disk.state));
+        .filter(|disk| disk.node == node_id && from_states.contains(&disk.state));
     disks.for_each(|disk| disk.state = to_state);
 }
 
 /// Whether any disk is eligible for slots.
 fn has_eligible_disk(map: &ClusterMap) -> bool {
-    let is_not_out = |node: &NodeId| {
+    let is_not_out = |node_id: &NodeId| {
         map.nodes
-            .get(node)
+            .get(node_id)
             .is_some_and(|node| node.state != NodeState::Out)
     };
     map.disks

@@ -45,7 +45,10 @@ pub(super) fn load_user_quota(table: &dyn Table, access_key: &str) -> Result<Quo
 
 /// Removes a deleted user's quota, so that a later user with the same access key does not inherit
 /// it.
-pub(super) fn remove_quota(txn: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
+pub(super) fn remove_user_quota(
+    txn: &mut ClusterTxn<'_>,
+    access_key: &str,
+) -> Result<(), TableError> {
     txn.remove_entry(ConfigKey::IamDocument(Quota::user_document_name(
         access_key,
     )))
@@ -60,12 +63,12 @@ pub(super) fn apply_identity_change(
     if revision != change.expected_revision {
         return Ok(Err(ClusterRejection::IdentitiesChanged));
     }
-    if let Some(error) = check_limits(txn, change)? {
-        return Ok(Err(error));
+    if let Some(rejection) = check_config_limits(txn, change)? {
+        return Ok(Err(rejection));
     }
     for user in &change.put_users {
-        if let Err(error) = txn.check_user(user)? {
-            return Ok(Err(error));
+        if let Err(rejection) = txn.check_user(user)? {
+            return Ok(Err(rejection));
         }
     }
     for user in &change.put_users {
@@ -88,7 +91,7 @@ pub(super) fn apply_identity_change(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-fn check_limits(
+fn check_config_limits(
     txn: &ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<Option<ClusterRejection>, TableError> {

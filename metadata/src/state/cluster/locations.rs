@@ -40,7 +40,7 @@ pub(super) fn save_locations(
 /// lists them. Does nothing if a later membership is already recorded.
 pub(super) fn record_location(
     txn: &mut ClusterTxn<'_>,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
     voter_ids: &BTreeSet<u64>,
     membership_index: u64,
 ) -> Result<ClusterReply, TableError> {
@@ -49,7 +49,7 @@ pub(super) fn record_location(
     };
     if locations
         .groups
-        .get(&group)
+        .get(&group_id)
         .is_some_and(|existing_location| existing_location.membership_index > membership_index)
     {
         return Ok(Ok(ClusterSuccess::Done));
@@ -57,15 +57,15 @@ pub(super) fn record_location(
     // End the current move only if it was cancelled, or if the reported voters show that the group
     // has moved. A membership that was read before the move started must not end the move.
     let should_end_move = |group_move: &mut GroupMove| {
-        let has_moved = !voter_ids.contains(&group_move.from)
+        let has_moved = !voter_ids.contains(&group_move.source_replica)
             || voter_ids.contains(&group_move.destination_replica);
-        group_move.group == group && (group_move.is_cancelled || has_moved)
+        group_move.group == group_id && (group_move.is_cancelled || has_moved)
     };
     locations.current_move.take_if(should_end_move);
     locations.groups.insert(
-        group,
+        group_id,
         GroupLocation {
-            replicas: voter_ids.clone(),
+            voter_ids: voter_ids.clone(),
             membership_index,
         },
     );
@@ -87,21 +87,24 @@ pub(super) fn set_auto_spread(
     )
 }
 
-pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, TableError> {
+pub(super) fn is_group_moving(
+    table: &dyn Table,
+    group_id: MetaGroupId,
+) -> Result<bool, TableError> {
     let current_move = load_locations(table)?.and_then(|locations| locations.current_move);
-    Ok(current_move.is_some_and(|group_move| group_move.group == group))
+    Ok(current_move.is_some_and(|group_move| group_move.group == group_id))
 }
 
 /// Records that the child group of a split is hosted by the same replicas as its parent.
 pub(super) fn inherit_parent_location(
     txn: &mut ClusterTxn<'_>,
-    parent: MetaGroupId,
-    child: MetaGroupId,
+    parent_id: MetaGroupId,
+    child_id: MetaGroupId,
 ) -> Result<(), TableError> {
     if let Some(mut locations) = load_locations(txn.table)?
-        && let Some(location) = locations.groups.get(&parent).cloned()
+        && let Some(location) = locations.groups.get(&parent_id).cloned()
     {
-        locations.groups.insert(child, location);
+        locations.groups.insert(child_id, location);
         rows::put(
             txn.table,
             Space::State,

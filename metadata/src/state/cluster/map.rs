@@ -21,7 +21,7 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, Clus
 use tenfour_metadata_client::api::index::{Fence, SLOT_MOVES_PER_FENCE_MAX, SlotMove};
 use tenfour_placement::{
     ClusterMap, NODE_TOLERANCE_DEFAULT, NODE_TOLERANCE_MAX, PlacementGroup, default_group_count,
-    diff, group_count_max, plan, reassign_lost_slots, rebalance,
+    group_count_max, moves_between, plan, reassign_lost_slots, rebalance,
 };
 use tenfour_types::level::SHORTENED_STRIPES_LEVEL;
 use tenfour_types::{DiskId, Epoch, Level, PlacementGroupId, ShardIndex};
@@ -49,12 +49,12 @@ pub(super) fn replan_placement_groups(
     })
 }
 
-/// Records that a repair has confirmed that `disk` holds all shards of `slots`. The repair used the
+/// Records that a repair has confirmed that `disk_id` holds all shards of `slots`. The repair used the
 /// map at `repair_epoch`. Skips slots that moved after that epoch, or that are no longer assigned
-/// to `disk`.
+/// to `disk_id`.
 pub(super) fn mark_slots_repaired(
     txn: &mut ClusterTxn<'_>,
-    disk: DiskId,
+    disk_id: DiskId,
     repair_epoch: Epoch,
     slots: &[(PlacementGroupId, ShardIndex)],
 ) -> Result<ClusterReply, TableError> {
@@ -65,7 +65,7 @@ pub(super) fn mark_slots_repaired(
             .groups
             .get_mut(placement_group_id.0 as usize)
             .and_then(|placement_group| placement_group.slots.get_mut(shard_index.get()));
-        let Some(slot) = slot.filter(|slot| slot.disk == disk) else {
+        let Some(slot) = slot.filter(|slot| slot.disk == disk_id) else {
             continue;
         };
         let move_epoch_key = keys::slot_move_epoch(placement_group_id, shard_index);
@@ -96,7 +96,7 @@ pub(super) fn create_placement_groups(
         || default_group_count(map.disks.len()),
         |count| count as usize,
     );
-    map.target_node_tolerance = effective_node_losses(txn.cluster_feature_level, &map);
+    map.target_node_tolerance = effective_node_tolerance(txn.cluster_feature_level, &map);
     map.groups = plan(&map, group_count);
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoDisks));
@@ -107,10 +107,10 @@ pub(super) fn create_placement_groups(
 /// Returns the number of node losses that stripes must survive. Returns the map's value, unless
 /// that is unset (0) and the feature level allows shortened stripes, in which case the default
 /// applies. A shortened stripe has fewer shards than the usual 10+4.
-fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
+fn effective_node_tolerance(feature_level: Level, map: &ClusterMap) -> u8 {
     match map.target_node_tolerance {
-        0 if level >= SHORTENED_STRIPES_LEVEL => NODE_TOLERANCE_DEFAULT,
-        node_losses => node_losses,
+        0 if feature_level >= SHORTENED_STRIPES_LEVEL => NODE_TOLERANCE_DEFAULT,
+        node_tolerance => node_tolerance,
     }
 }
 
@@ -122,25 +122,25 @@ pub(super) fn on_feature_level_raised(
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     if !map.groups.is_empty() {
-        map.target_node_tolerance = effective_node_losses(txn.cluster_feature_level, &map);
+        map.target_node_tolerance = effective_node_tolerance(txn.cluster_feature_level, &map);
     }
     publish_map(txn, &old_map, map)
 }
 
 /// Sets the number of node losses that stripes must survive. This number determines how many shards
 /// new stripes have. The balancer later rearranges the placement groups to match.
-pub(super) fn set_node_losses(
+pub(super) fn set_node_tolerance(
     txn: &mut ClusterTxn<'_>,
-    node_losses: u8,
+    node_tolerance: u8,
 ) -> Result<ClusterReply, TableError> {
     if txn.cluster_feature_level < SHORTENED_STRIPES_LEVEL
-        || !(1..=NODE_TOLERANCE_MAX).contains(&node_losses)
+        || !(1..=NODE_TOLERANCE_MAX).contains(&node_tolerance)
     {
-        return Ok(Err(ClusterRejection::InvalidNodeLosses));
+        return Ok(Err(ClusterRejection::InvalidNodeTolerance));
     }
     let old_map = load(txn.table)?;
     let map = ClusterMap {
-        target_node_tolerance: node_losses,
+        target_node_tolerance: node_tolerance,
         ..old_map.clone()
     };
     publish_map(txn, &old_map, map)
@@ -158,17 +158,17 @@ pub(super) fn publish_map(
     }
     let epoch = Epoch(old_map.epoch.0 + 1);
     new_map.epoch = epoch;
-    let slot_moves: Vec<SlotMove> = diff(&old_map.groups, &new_map.groups)
+    let slot_moves: Vec<SlotMove> = moves_between(&old_map.groups, &new_map.groups)
         .into_iter()
         .map(|slot_move| SlotMove {
             placement_group: slot_move.group_id,
-            index: slot_move.index,
-            from: slot_move.from,
+            shard_index: slot_move.index,
+            source_disk: slot_move.from,
             destination_disk: slot_move.to_disk,
         })
         .collect();
     for slot_move in &slot_moves {
-        let key = keys::slot_move_epoch(slot_move.placement_group, slot_move.index);
+        let key = keys::slot_move_epoch(slot_move.placement_group, slot_move.shard_index);
         rows::put(txn.table, Space::State, key, &epoch)?;
     }
     for moves in slot_moves.chunks(SLOT_MOVES_PER_FENCE_MAX) {

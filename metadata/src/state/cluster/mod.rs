@@ -33,7 +33,7 @@ pub use config::{
     cluster_config, cluster_config_from_base, config_page, config_updates, key_slots_batch,
 };
 pub use fences::{pending_fences, resume_fences};
-pub use growth::{rebalance_rate, removed_ids, was_removed};
+pub use growth::{rebalance_rate, removed_ids, was_any_id_removed};
 pub use locations::load_locations;
 pub use restored::prepare_restored_state;
 pub use splitting::load_splits;
@@ -134,7 +134,7 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
         .collect();
     let last_fence_number = ClusterCounters::load(table)?.last_fence_number;
     let read_last_committed =
-        |&group: &MetaGroupId| Ok((group, fences::last_committed_fence(table, group)?));
+        |&group_id: &MetaGroupId| Ok((group_id, fences::last_committed_fence(table, group_id)?));
     let committed_fences = object_groups
         .iter()
         .map(read_last_committed)
@@ -142,7 +142,7 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
     let groups_with_pending_fences = committed_fences
         .iter()
         .filter(|(_, last_committed)| *last_committed < last_fence_number)
-        .map(|(group, _)| *group)
+        .map(|(group_id, _)| *group_id)
         .collect();
     let mut leases = Vec::new();
     for_each_row(table, tag::LEASE_HOLDER, |key, holder_name: String| {
@@ -153,7 +153,7 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
     let (state_mark, feature_level, scrub_request_number) = (
         bootstrap_mark::load_mark(table)?,
         cluster_level(table)?,
-        last_scrub_request(table)?,
+        load_scrub_request_number(table)?,
     );
     let time_ms = settings::cluster_time_ms(table)?;
     Ok(ClusterOverview {
@@ -203,14 +203,14 @@ impl<'a> ClusterTxn<'a> {
     fn apply_command(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
         if let ClusterCommand::Bootstrap {
             cluster,
-            metadata_group_count: index_groups,
-            root_user: root,
+            metadata_group_count: object_group_count,
+            root_user,
         } = command
         {
-            return self.bootstrap(*cluster, *index_groups, root.as_ref());
+            return self.bootstrap(*cluster, *object_group_count, root_user.as_ref());
         }
         if let ClusterCommand::RaiseLevel { level } = command {
-            return self.raise_level(*level);
+            return self.raise_feature_level(*level);
         }
         if ClusterIdentity::load(self.table)?.is_none() {
             return Ok(Err(ClusterRejection::WrongBootstrapState));
@@ -224,7 +224,7 @@ impl<'a> ClusterTxn<'a> {
                 endpoints,
                 rack,
                 disks,
-            } => nodes::register(self, *node, endpoints, rack, disks),
+            } => nodes::register_node(self, *node, endpoints, rack, disks),
             ClusterCommand::SetNodeState { node, state } => {
                 nodes::set_node_state(self, *node, *state)
             }
@@ -252,22 +252,28 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::DistributeQuota {
                 bucket,
                 quota,
-                revision,
+                expected_revision,
                 shares,
-            } => buckets::allocate_quota(self, *bucket, *quota, *revision, shares),
-            ClusterCommand::SetTime { now_ms } => settings::set_time(self, *now_ms),
+            } => buckets::check_and_distribute_quota(
+                self,
+                *bucket,
+                *quota,
+                *expected_revision,
+                shares,
+            ),
+            ClusterCommand::SetTime { now_ms } => settings::advance_cluster_time(self, *now_ms),
             ClusterCommand::CloseBucket { bucket } => buckets::close_for_removal(self, *bucket),
             ClusterCommand::FinishCloseBucket {
                 bucket,
-                deletion_attempt: round,
+                deletion_attempt: closing_round,
                 is_empty,
-            } => buckets::remove_or_reopen(self, *bucket, *round, *is_empty),
+            } => buckets::remove_or_reopen(self, *bucket, *closing_round, *is_empty),
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
             ClusterCommand::EndLease { lease } => self.end_lease(*lease),
             ClusterCommand::FenceDone { group, number } => {
-                fences::mark_committed(self, *group, *number)
+                fences::mark_fences_committed(self, *group, *number)
             }
             ClusterCommand::ReplaceDisk { node, disk } => {
                 replaced::assign_replacement_id(self, *node, *disk)
@@ -282,7 +288,9 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::StartBackup { last_known_number } => {
                 backups::start(self, *last_known_number)
             }
-            ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
+            ClusterCommand::FinishBackup { backup } => {
+                backups::finish_standalone_backup(self, backup)
+            }
             ClusterCommand::StartFullBackup { last_known_number } => {
                 backups::start_full_backup(self, *last_known_number)
             }
@@ -292,8 +300,8 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::Scrub => self.request_scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit_nodes(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain_node(self, *node),
-            ClusterCommand::ReplaceNode { from, to } => {
-                growth::start_node_replacement(self, *from, *to)
+            ClusterCommand::ReplaceNode { old_node, new_node } => {
+                growth::start_node_replacement(self, *old_node, *new_node)
             }
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
@@ -301,35 +309,37 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SetRebalanceRate { rate } => growth::set_rebalance_rate(self, rate),
             ClusterCommand::SplitGroup { group } => splitting::start(self, *group),
             ClusterCommand::ReportSplitCopy {
-                child_group: group,
-                replica_id: replica,
+                child_group: child_id,
+                replica_id,
                 has_copy,
-            } => splitting::set_has_copy(self, *group, *replica, *has_copy),
+            } => splitting::record_copy_status(self, *child_id, *replica_id, *has_copy),
             ClusterCommand::TransferKeysToChild {
-                child_group: group,
+                child_group: child_id,
                 voters,
-            } => splitting::divide_key_slots(self, *group, voters),
-            ClusterCommand::SplitDone { child_group: group } => splitting::finish(self, *group),
+            } => splitting::divide_key_slots(self, *child_id, voters),
+            ClusterCommand::SplitDone {
+                child_group: child_id,
+            } => splitting::finish_split(self, *child_id),
             ClusterCommand::CancelSplit => splitting::cancel_split(self),
-            ClusterCommand::SetSplitThreshold { objects } => {
-                splitting::set_split_threshold(self, *objects)
+            ClusterCommand::SetSplitThreshold { max_objects } => {
+                splitting::set_split_threshold(self, *max_objects)
             }
             ClusterCommand::MoveGroup {
                 group,
-                from,
-                destination_replica: to,
-            } => moving::start(self, *group, *from, *to),
+                source_replica,
+                destination_replica,
+            } => moving::start_move(self, *group, *source_replica, *destination_replica),
             ClusterCommand::GroupLocated {
                 group,
-                voters: replicas,
+                voters: voter_ids,
                 membership_index,
-            } => locations::record_location(self, *group, replicas, *membership_index),
+            } => locations::record_location(self, *group, voter_ids, *membership_index),
             ClusterCommand::CancelGroupMove => moving::cancel_move(self),
             ClusterCommand::SetAutoSpread { is_enabled } => {
                 locations::set_auto_spread(self, *is_enabled)
             }
             ClusterCommand::SetToleratedNodeLosses { node_losses } => {
-                map::set_node_losses(self, *node_losses)
+                map::set_node_tolerance(self, *node_losses)
             }
         }
     }
@@ -371,7 +381,7 @@ impl<'a> ClusterTxn<'a> {
 
     /// Raises the feature level. Also bumps the config version, because processes learn the new
     /// level when they refresh the config.
-    fn raise_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
+    fn raise_feature_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
         if level > self.cluster_feature_level {
             let was_tracking_entries = self.tracks_config_entries();
             self.cluster_feature_level = level;
@@ -396,7 +406,7 @@ impl<'a> ClusterTxn<'a> {
     /// Requests a scrub. No fence is needed, because nodes learn of the request from heartbeat
     /// responses.
     fn request_scrub(&mut self) -> Result<ClusterReply, TableError> {
-        let request_number = last_scrub_request(self.table)? + 1;
+        let request_number = load_scrub_request_number(self.table)? + 1;
         rows::put(
             self.table,
             Space::State,
@@ -407,8 +417,8 @@ impl<'a> ClusterTxn<'a> {
     }
 
     fn grant_lease(&mut self, holder_name: &str) -> Result<ClusterReply, TableError> {
-        for previous_lease in self.leases_held_by(holder_name)? {
-            self.remove_lease(previous_lease)?;
+        for previous_lease_id in self.leases_held_by(holder_name)? {
+            self.remove_lease(previous_lease_id)?;
         }
         self.counters.last_lease_id += 1;
         let lease_id = LeaseId(self.counters.last_lease_id);
@@ -436,21 +446,21 @@ impl<'a> ClusterTxn<'a> {
         Ok(lease_ids)
     }
 
-    fn end_lease(&mut self, lease: LeaseId) -> Result<ClusterReply, TableError> {
-        let key = keys::state_with_number(tag::LEASE_HOLDER, lease.0);
+    fn end_lease(&mut self, lease_id: LeaseId) -> Result<ClusterReply, TableError> {
+        let key = keys::state_with_number(tag::LEASE_HOLDER, lease_id.0);
         if self.table.get(Space::State, &key)?.is_none() {
             return Ok(Err(ClusterRejection::NoSuchLease));
         }
-        self.remove_lease(lease)?;
+        self.remove_lease(lease_id)?;
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    fn remove_lease(&mut self, lease: LeaseId) -> Result<(), TableError> {
+    fn remove_lease(&mut self, lease_id: LeaseId) -> Result<(), TableError> {
         self.table.remove(
             Space::State,
-            &keys::state_with_number(tag::LEASE_HOLDER, lease.0),
+            &keys::state_with_number(tag::LEASE_HOLDER, lease_id.0),
         );
-        self.append_fence(&Fence::LeaseEnded(lease))
+        self.append_fence(&Fence::LeaseEnded(lease_id))
     }
 
     /// Increments the config version after a config change, and sends the new version to every
@@ -504,7 +514,7 @@ impl<'a> ClusterTxn<'a> {
     }
 }
 
-fn last_scrub_request(table: &dyn Table) -> Result<u64, TableError> {
+fn load_scrub_request_number(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LAST_SCRUB_REQUEST))?.unwrap_or(0))
 }
 
@@ -561,11 +571,11 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
 
 /// Parses the big-endian `u64` that follows the tag byte in a row's key.
 fn parse_key_number(key: &[u8]) -> Result<u64, TableError> {
-    let number = key
+    let key_number = key
         .get(1..)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u64::from_be_bytes);
-    number.ok_or_else(|| {
+    key_number.ok_or_else(|| {
         TableError::Corrupt("a row of metadata group 0 has a key with an invalid number".into())
     })
 }

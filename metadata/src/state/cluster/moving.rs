@@ -9,9 +9,9 @@ use tenfour_metadata_client::api::cluster::{
 };
 use tenfour_types::MetaGroupId;
 
-pub(super) fn start(
+pub(super) fn start_move(
     txn: &mut ClusterTxn<'_>,
-    group_id: MetaGroupId,
+    group: MetaGroupId,
     source_replica_id: u64,
     destination_replica_id: u64,
 ) -> Result<ClusterReply, TableError> {
@@ -21,25 +21,25 @@ pub(super) fn start(
     }
     // A group cannot move during a split, because the new group must start on the same replicas as
     // the group being split.
-    if let Some(split) = splitting::load_splits(txn.table)?.current
-        && [split.parent, split.child].contains(&group_id)
+    if let Some(split) = splitting::load_splits(txn.table)?.current_split
+        && [split.parent, split.child].contains(&group)
     {
         return Ok(Err(ClusterRejection::SplitInProgress(split.parent)));
     }
     let can_move = |location: &GroupLocation| {
-        location.replicas.contains(&source_replica_id)
-            && !location.replicas.contains(&destination_replica_id)
+        location.voter_ids.contains(&source_replica_id)
+            && !location.voter_ids.contains(&destination_replica_id)
     };
-    let group_exists = (1..=splitting::object_group_count(txn.table)?).contains(&group_id.0);
+    let group_exists = (1..=splitting::object_group_count(txn.table)?).contains(&group.0);
     if !group_exists
         || source_replica_id == destination_replica_id
-        || !locations.groups.get(&group_id).is_none_or(can_move)
+        || !locations.groups.get(&group).is_none_or(can_move)
     {
-        return Ok(Err(ClusterRejection::CannotMove(group_id)));
+        return Ok(Err(ClusterRejection::CannotMove(group)));
     }
     locations.current_move = Some(GroupMove {
-        group: group_id,
-        from: source_replica_id,
+        group,
+        source_replica: source_replica_id,
         destination_replica: destination_replica_id,
         is_cancelled: false,
     });

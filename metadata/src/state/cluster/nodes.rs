@@ -14,14 +14,14 @@ use tenfour_types::{DiskId, NodeId};
 ///
 /// Once the cluster has placement groups, a new disk is held: it is assigned no shards until it is
 /// admitted. A disk that replaces a lost disk is an exception.
-pub(super) fn register(
+pub(super) fn register_node(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,
     endpoints: &[String],
     rack: &str,
-    disks: &[(DiskId, u32)],
+    disk_ids_and_weights: &[(DiskId, u32)],
 ) -> Result<ClusterReply, TableError> {
-    if growth::was_removed(txn.table, node_id, disks)? {
+    if growth::was_any_id_removed(txn.table, node_id, disk_ids_and_weights)? {
         return Ok(Err(ClusterRejection::IdWasRemoved));
     }
     let old_map = load(txn.table)?;
@@ -39,7 +39,7 @@ pub(super) fn register(
     if node.state == NodeState::Down {
         node.state = NodeState::Up;
     }
-    for &(disk_id, weight) in disks {
+    for &(disk_id, weight) in disk_ids_and_weights {
         let disk = map.disks.entry(disk_id).or_insert_with(|| {
             new_disk_ids.push(disk_id);
             let state = if admits_new_disks_immediately {
@@ -61,19 +61,21 @@ pub(super) fn register(
         }
     }
     needs_rebalance |= !new_disk_ids.is_empty();
-    for (lost_disk, replacement_disk) in replaced::find_replacements(txn.table, &new_disk_ids)? {
+    for (lost_disk_id, replacement_disk_id) in
+        replaced::find_replacements(txn.table, &new_disk_ids)?
+    {
         // If the lost disk was draining or held (awaiting admission), its replacement inherits that
         // state. Otherwise the replacement is admitted immediately.
-        let replacement_state = match map.disks.get(&lost_disk).map(|disk| disk.state) {
+        let replacement_state = match map.disks.get(&lost_disk_id).map(|disk| disk.state) {
             Some(state @ (DiskState::Draining | DiskState::Held)) => state,
             _ => DiskState::Up,
         };
-        for (disk_id, replacement_state) in [
-            (replacement_disk, replacement_state),
-            (lost_disk, DiskState::Poisoned),
+        for (disk_id, new_state) in [
+            (replacement_disk_id, replacement_state),
+            (lost_disk_id, DiskState::Poisoned),
         ] {
             if let Some(disk) = map.disks.get_mut(&disk_id) {
-                disk.state = replacement_state;
+                disk.state = new_state;
             }
         }
     }

@@ -87,11 +87,12 @@ pub(super) fn update_owner_usage(
         return Ok(());
     }
     let OwnerUsage {
-        bucket_count: buckets,
+        bucket_count,
         settings_bytes,
     } = load_owner_usage(txn.table, owner_access_key)?;
     let new_total_usage = OwnerUsage {
-        bucket_count: (buckets + new_usage.bucket_count).saturating_sub(old_usage.bucket_count),
+        bucket_count: (bucket_count + new_usage.bucket_count)
+            .saturating_sub(old_usage.bucket_count),
         settings_bytes: (settings_bytes + new_usage.settings_bytes)
             .saturating_sub(old_usage.settings_bytes),
     };

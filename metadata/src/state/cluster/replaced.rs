@@ -19,23 +19,23 @@ pub(super) const FIRST_REPLACEMENT_DISK_ID: DiskId = DiskId(1_000_000);
 /// latest replacement.
 pub(super) fn assign_replacement_id(
     txn: &mut ClusterTxn<'_>,
-    node: NodeId,
-    lost_disk: DiskId,
+    node_id: NodeId,
+    lost_disk_id: DiskId,
 ) -> Result<ClusterReply, TableError> {
     let map = map::load(txn.table)?;
-    if map.node_of(lost_disk) != Some(node) {
-        return Ok(Err(ClusterRejection::UnknownOrForeignDisk(lost_disk)));
+    if map.node_of(lost_disk_id) != Some(node_id) {
+        return Ok(Err(ClusterRejection::UnknownOrForeignDisk(lost_disk_id)));
     }
-    let mut newest_disk_in_chain = lost_disk;
+    let mut disk_id_to_replace = lost_disk_id;
     while let Some(replacement_id) = rows::get::<DiskId>(
         txn.table,
         Space::State,
-        &keys::replaced_disk(newest_disk_in_chain),
+        &keys::replaced_disk(disk_id_to_replace),
     )? {
         if !map.disks.contains_key(&replacement_id) {
             return Ok(Ok(ClusterSuccess::Disk(replacement_id)));
         }
-        newest_disk_in_chain = replacement_id;
+        disk_id_to_replace = replacement_id;
     }
     let mut next_id = FIRST_REPLACEMENT_DISK_ID;
     for_each_row(txn.table, tag::REPLACED_DISK, |_, assigned_id: DiskId| {
@@ -48,7 +48,7 @@ pub(super) fn assign_replacement_id(
     rows::put(
         txn.table,
         Space::State,
-        keys::replaced_disk(newest_disk_in_chain),
+        keys::replaced_disk(disk_id_to_replace),
         &next_id,
     )?;
     Ok(Ok(ClusterSuccess::Disk(next_id)))

@@ -10,7 +10,7 @@
 //! fences (ordered changes), as it does in normal operation.
 
 use super::{
-    ClusterTxn, backups, for_each_row, last_scrub_request, locations, map, parse_key_number,
+    ClusterTxn, backups, for_each_row, load_scrub_request_number, locations, map, parse_key_number,
     replaced, splitting,
 };
 use crate::state::keys::{self, tag};
@@ -91,7 +91,7 @@ pub fn prepare_restored_state(
     txn.counters.config_version.0 = skip_ahead(txn.counters.config_version.0);
     txn.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
-    let scrub_request_number = skip_ahead(last_scrub_request(txn.table)?);
+    let scrub_request_number = skip_ahead(load_scrub_request_number(txn.table)?);
     rows::put(
         txn.table,
         Space::State,
@@ -120,17 +120,20 @@ fn record_disk_replacements(
     present_disks: &[(NodeId, DiskId)],
 ) -> Result<(), TableError> {
     let map = map::load(txn.table)?;
-    let present_ids: BTreeSet<DiskId> = present_disks.iter().map(|(_, disk)| *disk).collect();
-    let node_ids: BTreeSet<NodeId> = present_disks.iter().map(|(node, _)| *node).collect();
-    let disks_in_map: Vec<DiskId> = map.disks.keys().copied().collect();
-    let replaced_disks: BTreeSet<DiskId> = replaced::find_replacements(txn.table, &disks_in_map)?
-        .into_iter()
-        .map(|(lost_disk, _)| lost_disk)
-        .collect();
+    let present_disk_ids: BTreeSet<DiskId> =
+        present_disks.iter().map(|(_, disk_id)| *disk_id).collect();
+    let node_ids: BTreeSet<NodeId> = present_disks.iter().map(|(node_id, _)| *node_id).collect();
+    let disk_ids_in_map: Vec<DiskId> = map.disks.keys().copied().collect();
+    let replaced_disk_ids: BTreeSet<DiskId> =
+        replaced::find_replacements(txn.table, &disk_ids_in_map)?
+            .into_iter()
+            .map(|(lost_disk, _)| lost_disk)
+            .collect();
     for node in node_ids {
-        let is_missing = |id: &DiskId| !present_ids.contains(id) && !replaced_disks.contains(id);
+        let is_missing =
+            |id: &DiskId| !present_disk_ids.contains(id) && !replaced_disk_ids.contains(id);
         let is_missing_on_node = |id: &DiskId| map.node_of(*id) == Some(node) && is_missing(id);
-        let lost_disks: Vec<DiskId> = map
+        let lost_disk_ids: Vec<DiskId> = map
             .disks
             .keys()
             .copied()
@@ -140,9 +143,9 @@ fn record_disk_replacements(
             |id: &DiskId| *id >= replaced::FIRST_REPLACEMENT_DISK_ID && !map.disks.contains_key(id);
         let new_disks = present_disks
             .iter()
-            .filter(|(node_id, id)| *node_id == node && is_new(id));
-        let new_disks: Vec<DiskId> = new_disks.map(|(_, id)| *id).collect();
-        if let ([lost_disk], [replacement_disk]) = (&lost_disks[..], &new_disks[..]) {
+            .filter(|(disk_node_id, id)| *disk_node_id == node && is_new(id));
+        let new_disk_ids: Vec<DiskId> = new_disks.map(|(_, id)| *id).collect();
+        if let ([lost_disk], [replacement_disk]) = (&lost_disk_ids[..], &new_disk_ids[..]) {
             rows::put(
                 txn.table,
                 Space::State,

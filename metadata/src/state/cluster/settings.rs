@@ -138,10 +138,10 @@ pub(super) fn apply_settings_change(
     if old_settings.object_lock.is_some() && new_settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRejection::CannotSuspendVersioning));
     }
-    if let Err(error) =
+    if let Err(rejection) =
         check_settings_change(txn, owner_access_key, Some(&old_settings), &new_settings)?
     {
-        return Ok(Err(error));
+        return Ok(Err(rejection));
     }
     if new_settings == old_settings {
         txn.wait_for_all_fences();
@@ -165,7 +165,10 @@ pub(super) fn cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Advances the cluster time and sends it to every other metadata group.
-pub(super) fn set_time(txn: &mut ClusterTxn<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
+pub(super) fn advance_cluster_time(
+    txn: &mut ClusterTxn<'_>,
+    now_ms: u64,
+) -> Result<ClusterReply, TableError> {
     if now_ms > cluster_time_ms(txn.table)? {
         rows::put(
             txn.table,

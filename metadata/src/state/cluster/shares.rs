@@ -15,11 +15,11 @@ use tenfour_types::{BucketId, MetaGroupId};
 /// happened since `base_revision`.
 pub(super) fn distribute_quota(
     txn: &mut ClusterTxn<'_>,
-    bucket_id: BucketId,
+    bucket: BucketId,
     base_revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
-    let revision_key = keys::state_with_number(tag::QUOTA_SHARES_REVISION, bucket_id.0);
+    let revision_key = keys::state_with_number(tag::QUOTA_SHARES_REVISION, bucket.0);
     let stored_revision: u64 = rows::get(txn.table, Space::State, &revision_key)?.unwrap_or(0);
     // A `base_revision` later than the stored one is accepted, because after a restore from a
     // backup the other groups may be ahead of group 0.
@@ -30,7 +30,11 @@ pub(super) fn distribute_quota(
         splitting::object_group_count(txn.table)?,
         splitting::any_group_was_split(txn.table)?,
     );
-    let has_share = |group| shares.iter().any(|(share_group, _)| *share_group == group);
+    let has_share = |group_id| {
+        shares
+            .iter()
+            .any(|(share_group, _)| *share_group == group_id)
+    };
     if base_revision < stored_revision
         || (has_any_group_split && !(1..=object_group_count).map(MetaGroupId).all(has_share))
     {
@@ -39,7 +43,7 @@ pub(super) fn distribute_quota(
     let new_revision = base_revision.saturating_add(1);
     rows::put(txn.table, Space::State, revision_key, &new_revision)?;
     txn.append_fence(&Fence::QuotaShares {
-        bucket: bucket_id,
+        bucket,
         revision: new_revision,
         shares: shares.to_vec(),
     })?;
@@ -47,7 +51,7 @@ pub(super) fn distribute_quota(
 }
 
 /// Deletes the quota distribution revision of a removed bucket.
-pub(super) fn remove_revision(txn: &mut ClusterTxn<'_>, bucket_id: BucketId) {
+pub(super) fn remove_quota_revision(txn: &mut ClusterTxn<'_>, bucket_id: BucketId) {
     txn.table.remove(
         Space::State,
         &keys::state_with_number(tag::QUOTA_SHARES_REVISION, bucket_id.0),

@@ -17,7 +17,7 @@ use tenfour_metadata_client::api::cluster::{
     SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, SplitStatus,
 };
 use tenfour_metadata_client::api::index::Fence;
-use tenfour_types::level::SPLIT_SHARES_LEVEL;
+use tenfour_types::level::SPLIT_QUOTA_SHARES_LEVEL;
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
 /// The assignment of key slots to groups. Stored only after the first split.
@@ -83,7 +83,7 @@ pub(super) fn any_group_was_split(table: &dyn Table) -> Result<bool, TableError>
         .is_empty())
 }
 
-fn current_split(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
+fn load_split_row(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::PENDING_SPLIT))
 }
 
@@ -107,26 +107,26 @@ pub fn load_splits(table: &dyn Table) -> Result<SplitStatus, TableError> {
         parent,
         child,
         replicas_with_copy,
-        split_fence_number: split_fence,
+        split_fence_number,
         ..
-    }) = current_split(table)?
+    }) = load_split_row(table)?
     else {
         return Ok(SplitStatus {
-            current: None,
+            current_split: None,
             objects_max,
         });
     };
-    let child_committed_fence: Option<u64> =
+    let child_last_fence_number: Option<u64> =
         rows::get(table, Space::State, &keys::last_committed_fence(child))?;
-    let phase = match split_fence {
+    let phase = match split_fence_number {
         None => SplitPhase::Copying,
         // The child has committed a fence that follows the split fence. This proves that a majority
         // of the child's replicas have its complete initial state.
-        Some(_) if child_committed_fence > split_fence => SplitPhase::Trimming,
+        Some(_) if child_last_fence_number > split_fence_number => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
     Ok(SplitStatus {
-        current: Some(Split {
+        current_split: Some(Split {
             parent,
             child,
             phase,
@@ -140,7 +140,7 @@ pub(super) fn start(
     txn: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if let Some(row) = current_split(txn.table)? {
+    if let Some(row) = load_split_row(txn.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
     let (
@@ -157,13 +157,13 @@ pub(super) fn start(
     }
     let parent_slots = (0..)
         .zip(&group_by_key_slot)
-        .filter(|(_, group)| **group == parent)
+        .filter(|(_, group_id)| **group_id == parent)
         .map(|(slot, _)| slot);
     let moving_key_slots: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
     if moving_key_slots.is_empty() {
         return Ok(Err(ClusterRejection::CannotSplit(parent)));
     }
-    if locations::is_moving(txn.table, parent)? {
+    if locations::is_group_moving(txn.table, parent)? {
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
     let child = MetaGroupId(current_group_count + 1);
@@ -183,7 +183,7 @@ pub(super) fn start(
 }
 
 /// Records whether a replica has an up-to-date copy of the group being split.
-pub(super) fn set_has_copy(
+pub(super) fn record_copy_status(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     replica_id: u64,
@@ -205,7 +205,7 @@ fn cancellable_split(
     table: &dyn Table,
     child: MetaGroupId,
 ) -> Result<Option<SplitRow>, TableError> {
-    Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence_number.is_none()))
+    Ok(load_split_row(table)?.filter(|row| row.child == child && row.split_fence_number.is_none()))
 }
 
 /// Transfers half of the parent's key slots to the child. `voter_ids` are the parent's voters. Does
@@ -222,16 +222,16 @@ pub(super) fn divide_key_slots(
         return Ok(Ok(ClusterSuccess::Done));
     };
     let mut assignment = load_slot_assignment(txn.table)?;
-    for (slot, group) in (0..).zip(&mut assignment.group_by_key_slot) {
+    for (slot, owner_group_id) in (0..).zip(&mut assignment.group_by_key_slot) {
         if row.moving_key_slots.binary_search(&slot).is_ok() {
-            *group = child;
+            *owner_group_id = child;
         }
     }
     let split_version = ConfigVersion(txn.counters.config_version.0 + 1);
     assignment.split_history.last_split_version = split_version;
     assignment.split_history.parents.insert(child, row.parent);
     let (parent, key_slot_owners) = (row.parent, assignment.group_by_key_slot.clone());
-    let fence = if txn.cluster_feature_level >= SPLIT_SHARES_LEVEL {
+    let fence = if txn.cluster_feature_level >= SPLIT_QUOTA_SHARES_LEVEL {
         Fence::SplitWithShares {
             parent,
             child,
@@ -265,11 +265,11 @@ pub(super) fn divide_key_slots(
 
 /// Ends the split. Called once the parent and the child have each deleted the rows that now belong
 /// to the other.
-pub(super) fn finish(
+pub(super) fn finish_split(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if current_split(txn.table)?
+    if load_split_row(txn.table)?
         .is_some_and(|row| row.child == child && row.split_fence_number.is_some())
     {
         txn.table
@@ -280,7 +280,8 @@ pub(super) fn finish(
 
 /// Cancels a split that has not divided the key slots yet.
 pub(super) fn cancel_split(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let Some(row) = current_split(txn.table)?.filter(|row| row.split_fence_number.is_none()) else {
+    let Some(row) = load_split_row(txn.table)?.filter(|row| row.split_fence_number.is_none())
+    else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
     txn.table

@@ -10,8 +10,8 @@ use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
 impl ClusterTxn<'_> {
     pub(super) fn put_user(&mut self, user: &User) -> Result<ClusterReply, TableError> {
-        if let Err(error) = self.check_user(user)? {
-            return Ok(Err(error));
+        if let Err(rejection) = self.check_user(user)? {
+            return Ok(Err(rejection));
         }
         if self.would_exceed_entry_limit([ConfigKey::User(user.access_key.clone())])? {
             return Ok(Err(ClusterRejection::TooManyBuckets));
@@ -70,21 +70,21 @@ impl ClusterTxn<'_> {
         access_key: &str,
     ) -> Result<(), TableError> {
         self.remove_entry(ConfigKey::User(access_key.to_owned()))?;
-        identities::remove_quota(self, access_key)?;
+        identities::remove_user_quota(self, access_key)?;
         if self.tracks_config_entries()
             && owners::load_owner_usage(self.table, access_key)?.bucket_count == 0
         {
             return Ok(());
         }
-        let mut new_owner = None;
+        let mut root_access_key = None;
         for_each_row(self.table, tag::USER, |_, user: User| {
-            if user.root && new_owner.is_none() {
-                new_owner = Some(user.access_key);
+            if user.root && root_access_key.is_none() {
+                root_access_key = Some(user.access_key);
             }
             Ok(())
         })?;
-        if let Some(new_owner) = new_owner {
-            buckets::transfer_ownership(self, access_key, &new_owner)?;
+        if let Some(root_access_key) = root_access_key {
+            buckets::transfer_ownership(self, access_key, &root_access_key)?;
         }
         Ok(())
     }

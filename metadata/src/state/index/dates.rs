@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn timestamps_are_clamped_to_cluster_time() {
-        let put_version_command = |modified_ms, until_ms, is_retained_by_default| {
+        let put_version_command = |modified_ms, until_ms, has_default_retention| {
             let retention = Some(Retention {
                 mode: RetentionMode::Compliance,
                 until_ms,
@@ -137,7 +137,7 @@ mod tests {
                 stripes: Vec::new(),
                 new_version: NewVersion {
                     attributes,
-                    has_default_retention: is_retained_by_default,
+                    has_default_retention,
                     ..NewVersion::default()
                 },
             }

@@ -22,19 +22,20 @@ use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, Uploa
 pub(super) fn switch_to_encrypted_copy(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     bucket_and_key: (BucketId, &ObjectKey),
     version_ref: VersionRef,
     encrypted_copy: &EncryptedCopy,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let is_plaintext_source = |FoundVersion { row, .. }: &FoundVersion| {
-        row.manifest.version == encrypted_copy.source
+        row.manifest.version == encrypted_copy.source_manifest_version
             && !row.attributes.is_marker
             && row.attributes.encryption.is_none()
     };
     let Some(source_version) =
-        versions::find(txn.table, bucket_and_key, Some(version_ref))?.filter(is_plaintext_source)
+        versions::find_version(txn.table, bucket_and_key, Some(version_ref))?
+            .filter(is_plaintext_source)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -45,7 +46,7 @@ pub(super) fn switch_to_encrypted_copy(
     let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
-        lease,
+        lease_row,
         old_row.manifest.size,
         &encrypted_copy.extents,
         &encrypted_copy.stripes
@@ -87,11 +88,11 @@ fn group_extents_by_part(
     extents: &[Extent],
     parts: &[PartRef],
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
-    let mut extents = extents.iter();
+    let mut remaining_extents = extents.iter();
     let take_part_extents = |part: &PartRef| {
         let (mut part_extents, mut remaining_bytes) = (Vec::new(), part.bytes);
         while remaining_bytes > 0 {
-            let extent = extents.next()?;
+            let extent = remaining_extents.next()?;
             remaining_bytes = remaining_bytes.checked_sub(extent.bytes.into())?;
             part_extents.push(*extent);
         }

@@ -22,7 +22,7 @@ const EVENTS_REMOVED_PER_COMMAND_MAX: usize = 4096;
 /// Maximum number of events per response.
 const PAGE_EVENTS_MAX: usize = 500;
 /// Maximum length of the delivery error message stored for a target, in characters.
-const ERROR_CHARS_MAX: usize = 500;
+const DELIVERY_ERROR_CHARS_MAX: usize = 500;
 
 /// The event counter, and the backlog of each notification target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -84,15 +84,15 @@ pub(super) fn enqueue_event(
     outbox.save(txn)
 }
 
-/// Removes a target's events with numbers below `end_number`. The gateway has delivered these
-/// events, except for those in `dropped_numbers`, which it gave up on. Removes at most
+/// Removes a target's events with numbers below `end_event_number`. The gateway has delivered these
+/// events, except for those in `dropped_event_numbers`, which it gave up on. Removes at most
 /// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
     txn: &mut ObjectGroupTxn<'_>,
     notification_target: &str,
-    end_number: u64,
+    end_event_number: u64,
     delivery_error: &str,
-    dropped_numbers: &[u64],
+    dropped_event_numbers: &[u64],
 ) -> Result<IndexReply, TableError> {
     let mut outbox = EventOutbox::load(txn.table)?;
     let Some(backlog) = outbox.backlogs_by_target.get_mut(notification_target) else {
@@ -101,7 +101,7 @@ pub(super) fn remove_events(
     let old_backlog = backlog.clone();
     let (start_key, end_key) = (
         keys::event(notification_target, None),
-        keys::event(notification_target, Some(end_number)),
+        keys::event(notification_target, Some(end_event_number)),
     );
     let mut removed_keys = Vec::new();
     rows::scan_prefix(
@@ -119,7 +119,7 @@ pub(super) fn remove_events(
     )?;
     // Count a dropped event only if this command removes it, so that a repeated command does not
     // count it twice.
-    let dropped_keys: BTreeSet<Vec<u8>> = dropped_numbers
+    let dropped_keys: BTreeSet<Vec<u8>> = dropped_event_numbers
         .iter()
         .map(|number| keys::event(notification_target, Some(*number)))
         .collect();
@@ -130,13 +130,17 @@ pub(super) fn remove_events(
     backlog.pending_count = backlog
         .pending_count
         .saturating_sub(removed_keys.len() as u64);
-    backlog.delivered_below = backlog.delivered_below.max(end_number);
+    backlog.delivered_below = backlog.delivered_below.max(end_event_number);
     // Clear the error if the backlog is empty, since a slow gateway may report a failure for events
     // that another gateway has already delivered.
     let is_backlog_empty = backlog.pending_count == 0;
     backlog.error = delivery_error
         .chars()
-        .take(if is_backlog_empty { 0 } else { ERROR_CHARS_MAX })
+        .take(if is_backlog_empty {
+            0
+        } else {
+            DELIVERY_ERROR_CHARS_MAX
+        })
         .collect();
     let has_changed = *backlog != old_backlog;
     removed_keys
@@ -149,7 +153,7 @@ pub(super) fn remove_events(
 }
 
 /// Removes all pending events, but keeps the counter so that event numbers are not reused.
-pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
+pub(super) fn clear_pending_events(table: &mut dyn TableMut) -> Result<(), TableError> {
     let mut removed_keys = Vec::new();
     rows::scan_prefix(
         table,

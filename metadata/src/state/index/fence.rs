@@ -32,10 +32,10 @@ pub(super) fn apply(
     fence_number: u64,
     fence: &Fence,
 ) -> Result<IndexReply, TableError> {
-    if fence_number <= txn.head.last_fence {
+    if fence_number <= txn.head.last_fence_number {
         return Ok(Ok(IndexSuccess::Done));
     }
-    if fence_number != txn.head.last_fence + 1 {
+    if fence_number != txn.head.last_fence_number + 1 {
         return Ok(Err(malformed(
             "the fence is out of order: an earlier fence is missing",
         )));
@@ -52,88 +52,96 @@ pub(super) fn apply(
     {
         reject!(split::check_key_slot_count(slots));
     }
-    txn.head.last_fence = fence_number;
+    txn.head.last_fence_number = fence_number;
     match fence {
-        Fence::Config(config_version) => txn.head.config = txn.head.config.max(*config_version),
+        Fence::Config(config_version) => {
+            txn.head.config_version = txn.head.config_version.max(*config_version);
+        }
         Fence::Epoch(epoch) => txn.head.epoch = txn.head.epoch.max(*epoch),
         Fence::Moves { epoch, moves } => record_slot_moves(txn, fence_number, *epoch, moves)?,
         // `Fence::KeySlotOwners` carries only the initial assignment of key slots (hash partitions
         // of the object keys) to metadata groups. Later assignments arrive with splits.
-        Fence::KeySlotOwners(assignment)
+        Fence::KeySlotOwners(key_slot_owners)
             if slots::last_split_version(txn.table)? == ConfigVersion(0) =>
         {
-            slots::KeySlotMap::new(txn.head.group, assignment).save(txn.table);
+            slots::KeySlotMap::new(txn.head.group_id, key_slot_owners).save(txn.table);
         }
         Fence::KeySlotOwners(_) => {}
         Fence::SplitStarted {
             parent,
             child,
-            moving_key_slots: slots,
-        } => split::start(txn, *parent, *child, slots)?,
+            moving_key_slots,
+        } => split::start(txn, *parent, *child, moving_key_slots)?,
         Fence::SplitCancelled { parent } => split::cancel_pending_split(txn, *parent)?,
         Fence::Split {
             parent: _,
             child,
-            key_slot_owners: slots,
+            key_slot_owners,
             config_version,
         }
         | Fence::SplitWithShares {
             parent: _,
             child,
-            key_slot_owners: slots,
+            key_slot_owners,
             config_version,
         } => {
-            let always_divides_shares = matches!(fence, Fence::SplitWithShares { .. });
-            split::apply_split(txn, *child, slots, *config_version, always_divides_shares)?;
+            let always_divides_quota_shares = matches!(fence, Fence::SplitWithShares { .. });
+            split::apply_split(
+                txn,
+                *child,
+                key_slot_owners,
+                *config_version,
+                always_divides_quota_shares,
+            )?;
         }
-        Fence::LeaseGranted(lease) => {
+        Fence::LeaseGranted(lease_id) => {
             // The holder of a new lease has read nothing yet, so it can never need data that was
             // overwritten or deleted before this log index.
             let watermark = Watermark {
                 reads_below: txn.log_index,
                 ..Watermark::default()
             };
-            let row = LeaseRow {
+            let lease_row = LeaseRow {
                 ended_by_fence: None,
                 watermark,
                 replies_pruned_below: 0,
             };
-            rows::put(txn.table, Space::State, keys::lease(*lease), &row)?;
+            rows::put(txn.table, Space::State, keys::lease(*lease_id), &lease_row)?;
         }
-        Fence::LeaseEnded(lease) => end_lease(txn, fence_number, *lease)?,
-        Fence::BucketClosed(bucket) => {
+        Fence::LeaseEnded(lease_id) => end_lease(txn, fence_number, *lease_id)?,
+        Fence::BucketClosed(bucket_id) => {
             rows::put(
                 txn.table,
                 Space::State,
-                keys::closed_bucket(*bucket),
+                keys::closed_bucket(*bucket_id),
                 &BucketClosedState::Closed,
             )?;
         }
-        Fence::BucketReopened(bucket) => {
+        Fence::BucketReopened(bucket_id) => {
             txn.table
-                .remove(Space::State, &keys::closed_bucket(*bucket));
+                .remove(Space::State, &keys::closed_bucket(*bucket_id));
         }
-        Fence::BucketRemoved(bucket) => {
+        Fence::BucketRemoved(bucket_id) => {
             rows::put(
                 txn.table,
                 Space::State,
-                keys::closed_bucket(*bucket),
+                keys::closed_bucket(*bucket_id),
                 &BucketClosedState::Removed,
             )?;
-            usage::set_quota_share(txn, *bucket, 0, &[])?;
+            usage::set_quota_share(txn, *bucket_id, 0, &[])?;
         }
         Fence::QuotaShares {
             bucket,
             revision,
             shares,
         } => usage::set_quota_share(txn, *bucket, *revision, shares)?,
-        Fence::DisksClosed(disks) => {
-            for disk_id in disks {
+        Fence::DisksClosed(disk_ids) => {
+            for disk_id in disk_ids {
                 rows::put(txn.table, Space::State, keys::closed_disk(*disk_id), &())?;
             }
         }
-        Fence::DisksOpened(disks) => {
-            disks.iter().for_each(|disk_id| {
+        Fence::DisksOpened(disk_ids) => {
+            disk_ids.iter().for_each(|disk_id| {
                 txn.table.remove(Space::State, &keys::closed_disk(*disk_id));
             });
         }
@@ -162,7 +170,7 @@ pub(super) fn apply(
             release_id,
             1,
             ReleaseItem::StalePins {
-                start: first_pin_key,
+                next_row_key: first_pin_key,
             },
         )?;
     }
@@ -177,13 +185,13 @@ pub(super) fn advance_watermark(
     lease_id: LeaseId,
     new_watermark: Watermark,
 ) -> Result<IndexReply, TableError> {
-    let Some(mut row) =
+    let Some(mut lease_row) =
         load_lease_row(txn.table, lease_id)?.filter(|row| row.ended_by_fence.is_none())
     else {
         return Ok(Err(IndexRejection::LeaseEnded));
     };
-    let old_watermark = row.watermark;
-    row.watermark = Watermark {
+    let old_watermark = lease_row.watermark;
+    lease_row.watermark = Watermark {
         commands_below: old_watermark
             .commands_below
             .max(new_watermark.commands_below),
@@ -193,23 +201,23 @@ pub(super) fn advance_watermark(
             .reads_below
             .max(new_watermark.reads_below.min(txn.log_index)),
     };
-    let did_prune = prune_replies(txn, lease_id, &mut row)?;
-    if did_prune || row.watermark != old_watermark {
-        rows::put(txn.table, Space::State, keys::lease(lease_id), &row)?;
+    let did_prune = prune_replies(txn, lease_id, &mut lease_row)?;
+    if did_prune || lease_row.watermark != old_watermark {
+        rows::put(txn.table, Space::State, keys::lease(lease_id), &lease_row)?;
     }
     advance_release_floor(txn)?;
     Ok(Ok(IndexSuccess::Done))
 }
 
 /// Deletes the lease's recorded replies with sequence numbers below the watermark, and stores the
-/// progress in `row`. Returns whether `row` changed.
+/// progress in `lease_row`. Returns whether `lease_row` changed.
 fn prune_replies(
     txn: &mut ObjectGroupTxn<'_>,
     lease_id: LeaseId,
-    row: &mut LeaseRow,
+    lease_row: &mut LeaseRow,
 ) -> Result<bool, TableError> {
-    let end_sequence = row.watermark.commands_below;
-    let start_sequence = row.replies_pruned_below;
+    let end_sequence = lease_row.watermark.commands_below;
+    let start_sequence = lease_row.replies_pruned_below;
     if start_sequence >= end_sequence {
         return Ok(false);
     }
@@ -232,7 +240,7 @@ fn prune_replies(
         .last()
         .filter(|_| pruned_keys.len() == REPLIES_PRUNED_PER_COMMAND_MAX)
         .and_then(|key| keys::parse_command(key));
-    row.replies_pruned_below = last_pruned_id.map_or(end_sequence, |id| id.sequence + 1);
+    lease_row.replies_pruned_below = last_pruned_id.map_or(end_sequence, |id| id.sequence + 1);
     for key in pruned_keys {
         txn.table.remove(Space::Replies, &key);
     }
@@ -248,8 +256,8 @@ fn end_lease(
     fence_number: u64,
     lease_id: LeaseId,
 ) -> Result<(), TableError> {
-    let mut leases = rows::load_lease_rows(txn.table)?;
-    let Some(row) = leases
+    let mut lease_rows = rows::load_lease_rows(txn.table)?;
+    let Some(row) = lease_rows
         .get_mut(&lease_id)
         .filter(|row| row.ended_by_fence.is_none())
     else {
@@ -257,7 +265,7 @@ fn end_lease(
     };
     row.ended_by_fence = Some(fence_number);
     rows::put(txn.table, Space::State, keys::lease(lease_id), row)?;
-    let mut ended_leases: Vec<(u64, LeaseId)> = leases
+    let mut ended_leases: Vec<(u64, LeaseId)> = lease_rows
         .iter()
         .filter_map(|(&lease_id, row)| Some((row.ended_by_fence?, lease_id)))
         .collect();
@@ -266,7 +274,7 @@ fn end_lease(
     // just dropped out of that set for deletion. Earlier calls have queued the older ones.
     if ended_leases.len() > RETAINED_ENDED_LEASES_MAX {
         let evicted_position = ended_leases.len() - RETAINED_ENDED_LEASES_MAX - 1;
-        for &(_, lease_id) in ended_leases
+        for &(_, evicted_lease_id) in ended_leases
             .get(evicted_position..=evicted_position)
             .unwrap_or_default()
         {
@@ -274,7 +282,7 @@ fn end_lease(
                 lease: LeaseId(0),
                 sequence: fence_number,
             };
-            queue_release(txn, release_id, 0, ReleaseItem::Lease(lease_id))?;
+            queue_release(txn, release_id, 0, ReleaseItem::Lease(evicted_lease_id))?;
         }
     }
     Ok(())
@@ -290,13 +298,13 @@ fn record_slot_moves(
         let key = keys::placement_slot_moves(
             epoch,
             Some(slot_move.placement_group),
-            Some(slot_move.index),
+            Some(slot_move.shard_index),
         );
         rows::put(
             txn.table,
             Space::State,
             key,
-            &(slot_move.from, slot_move.destination_disk),
+            &(slot_move.source_disk, slot_move.destination_disk),
         )?;
     }
     txn.head.last_move_epoch = txn.head.last_move_epoch.max(epoch);

@@ -9,7 +9,7 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    ImportProgress, ImportState, ImportedKey, IndexReply, IndexSuccess,
+    ImportProgress, ImportState, IndexReply, IndexSuccess, KeyImportState,
 };
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ObjectKey, VersionRef};
@@ -33,7 +33,7 @@ pub(super) fn add_tombstone(
 
 /// Removes the bucket's import progress and one batch of its tombstones. The reply's `existed` is
 /// set if any tombstones were removed.
-pub(super) fn clear(
+pub(super) fn clear_import(
     table: &mut dyn TableMut,
     bucket_id: BucketId,
 ) -> Result<IndexReply, TableError> {
@@ -56,25 +56,25 @@ pub(super) fn clear(
 
 pub(super) fn query_import_state(
     table: &dyn Table,
-    bucket: BucketId,
+    bucket_id: BucketId,
     object_keys: &[ObjectKey],
     prefixes: &[String],
 ) -> Result<ImportState, TableError> {
     let mut state = ImportState::default();
     for key in object_keys.iter().take(LIST_KEYS_MAX) {
         let find_version_id = |version| {
-            versions::find(table, (bucket, key), version)
+            versions::find_version(table, (bucket_id, key), version)
                 .map(|found_version| found_version.map(|version| version.row.attributes.id))
         };
-        let newest_id = find_version_id(None)?;
-        let tombstone = tombstones::get(table, (bucket, key))?;
-        state.keys.push(ImportedKey {
+        let newest_version_id = find_version_id(None)?;
+        let tombstone = tombstones::get(table, (bucket_id, key))?;
+        state.keys.push(KeyImportState {
             has_tombstone: tombstone == Some(ImportTombstone::Active),
             has_changed_attributes: tombstone == Some(ImportTombstone::AttributesChanged),
-            has_versions: newest_id.is_some(),
-            null_version: match newest_id {
+            has_versions: newest_version_id.is_some(),
+            null_version: match newest_version_id {
                 Some(id) if !id.is_null() => find_version_id(Some(VersionRef::Null))?,
-                _ => newest_id,
+                _ => newest_version_id,
             },
         });
     }
@@ -83,8 +83,8 @@ pub(super) fn query_import_state(
             first_row_keys(table, &row_prefix, 1).map(|row_keys| !row_keys.is_empty())
         };
         state.has_deletions.push(
-            has_rows(keys::import_tombstone(bucket, prefix))?
-                || has_rows(keys::noncurrent_of_prefix(bucket, prefix))?,
+            has_rows(keys::import_tombstone(bucket_id, prefix))?
+                || has_rows(keys::noncurrent_of_prefix(bucket_id, prefix))?,
         );
     }
     Ok(state)
@@ -92,30 +92,30 @@ pub(super) fn query_import_state(
 
 pub(super) fn load_progress(
     table: &dyn Table,
-    bucket: BucketId,
+    bucket_id: BucketId,
 ) -> Result<Option<Box<ImportProgress>>, TableError> {
-    rows::get(table, Space::State, &progress_key(bucket))
+    rows::get(table, Space::State, &progress_key(bucket_id))
 }
 
 pub(super) fn record_progress(
     table: &mut dyn TableMut,
-    bucket: BucketId,
+    bucket_id: BucketId,
     progress: &ImportProgress,
 ) -> Result<IndexReply, TableError> {
     // Ignore stale progress. A gateway that no longer runs the import may still report progress
     // after another gateway has finished the same pass over the source bucket.
     let progress_order =
         |progress: &ImportProgress| (progress.pass_number, progress.copy_scan.is_done);
-    if load_progress(table, bucket)?.is_none_or(|recorded_progress| {
+    if load_progress(table, bucket_id)?.is_none_or(|recorded_progress| {
         progress_order(&recorded_progress) <= progress_order(progress)
     }) {
-        rows::put(table, Space::State, progress_key(bucket), progress)?;
+        rows::put(table, Space::State, progress_key(bucket_id), progress)?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
 
-fn progress_key(bucket: BucketId) -> Vec<u8> {
-    keys::state_with_number(tag::IMPORT_PROGRESS, bucket.0)
+fn progress_key(bucket_id: BucketId) -> Vec<u8> {
+    keys::state_with_number(tag::IMPORT_PROGRESS, bucket_id.0)
 }
 
 fn first_row_keys(

@@ -48,7 +48,7 @@ impl<'a> VersionInsertion<'a> {
                     return Ok(Err(IndexRejection::PreconditionFailed));
                 }
                 let existing_version =
-                    versions::find(txn.table, bucket_and_key, Some(version_id.to_ref()))?;
+                    versions::find_version(txn.table, bucket_and_key, Some(version_id.to_ref()))?;
                 if let Some(FoundVersion { row, .. }) = &existing_version {
                     if !version_id.is_null() || row.attributes.id >= version_id {
                         return Ok(Err(IndexRejection::PreconditionFailed));
@@ -114,7 +114,7 @@ fn insert_in_id_order(
     bucket_and_key: BucketAndKey<'_>,
     mut row: VersionRow,
 ) -> Result<(), TableError> {
-    match versions::find(txn.table, bucket_and_key, None)? {
+    match versions::find_version(txn.table, bucket_and_key, None)? {
         Some(newest_version) if newest_version.row.attributes.id > row.attributes.id => {
             // If the command does not say when the copied version became noncurrent, assume the
             // latest possible time, so that lifecycle rules do not expire the version early.

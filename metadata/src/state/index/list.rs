@@ -11,7 +11,10 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{ListEntry, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 
-pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage, TableError> {
+pub(super) fn list_objects(
+    table: &dyn Table,
+    request: &ListRequest,
+) -> Result<ListPage, TableError> {
     let limit = (request.limit as usize).min(LIST_KEYS_MAX);
     let mut page = ListPage::default();
     if limit == 0 {
@@ -23,7 +26,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         .filter(|delimiter| !delimiter.is_empty());
     let row_key_prefix = keys::object(request.bucket, &request.prefix);
     let (mut scan_start_key, owned_key_slots) = (
-        start_key(request, delimiter, &row_key_prefix),
+        page_start_key(request, delimiter, &row_key_prefix),
         slots::ownership_filter(table)?,
     );
     loop {
@@ -36,7 +39,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
             &mut |row_key, value| {
                 if owned_key_slots
                     .as_ref()
-                    .is_some_and(|owned_key_slots| !owned_key_slots.owns_object_row(row_key))
+                    .is_some_and(|slots| !slots.owns_object_row(row_key))
                 {
                     return Ok(ScanControl::Continue);
                 }
@@ -76,7 +79,11 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
 ///
 /// If `request.after` falls under a common prefix, all keys with that prefix are skipped. They
 /// would only produce that common prefix, which does not sort after `request.after`.
-fn start_key(request: &ListRequest, delimiter: Option<&str>, row_key_prefix: &[u8]) -> Vec<u8> {
+fn page_start_key(
+    request: &ListRequest,
+    delimiter: Option<&str>,
+    row_key_prefix: &[u8],
+) -> Vec<u8> {
     let Some(start_after) = &request.after else {
         return row_key_prefix.to_vec();
     };
@@ -128,13 +135,13 @@ fn decode_list_entry(key: &str, encoded_row: &[u8]) -> Result<ListEntry, TableEr
             modified_ms,
             checksums: checksum_kinds,
         },
-        Some(class) => ListEntry::ObjectWithStorageClass {
+        Some(storage_class) => ListEntry::ObjectWithStorageClass {
             key,
             size,
             etag,
             modified_ms,
             checksums: checksum_kinds,
-            storage_class: class,
+            storage_class,
         },
     })
 }

@@ -24,9 +24,9 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Number of rows to read ahead at first, when listing with a delimiter. It is small, because rows
 /// under a common prefix are discarded. After each batch, the readahead is multiplied by this same
 /// number. It is reset at each common prefix.
-const INITIAL_READAHEAD: usize = 4;
+const INITIAL_READAHEAD_ROWS: usize = 4;
 
-pub(super) fn list(
+pub(super) fn list_versions_page(
     table: &dyn Table,
     request: &VersionsRequest,
 ) -> Result<VersionPage, TableError> {
@@ -43,7 +43,7 @@ pub(super) fn list(
         table,
         request,
         if delimiter.is_some() {
-            INITIAL_READAHEAD
+            INITIAL_READAHEAD_ROWS
         } else {
             limit + 1
         },
@@ -58,7 +58,7 @@ pub(super) fn list(
     }) = merging_cursor.next()?
     {
         if page.entries.len() == limit || page_bytes >= PAGE_BYTES_MAX {
-            page.is_truncated = true;
+            page.has_more = true;
             break;
         }
         if let Some(rolled_up_prefix) = common_prefix(&key, &request.prefix, delimiter) {
@@ -69,7 +69,7 @@ pub(super) fn list(
             continue;
         }
         let is_latest = match &merging_cursor.resumed_key_and_newest_id {
-            Some((resume_key, newest_id)) if *resume_key == key => *newest_id == attributes.id,
+            Some((resumed_key, newest_id)) if *resumed_key == key => *newest_id == attributes.id,
             _ => last_key.as_ref() != Some(&key),
         };
         last_key = Some(key.clone());
@@ -93,7 +93,7 @@ pub(super) fn list(
                 .iter()
                 .map(|checksum| checksum.kind)
                 .collect(),
-            version: manifest_head.version,
+            command_id: manifest_head.version,
             attributes: Attributes { tags, ..attributes },
         }));
     }
@@ -143,8 +143,8 @@ impl VersionCursor {
     ) -> Result<Option<&ListedVersion>, TableError> {
         if self.buffered_rows.is_empty() && !self.is_exhausted {
             let Self {
-                row_key_prefix: key_prefix,
-                next_batch_start_key: start_key,
+                row_key_prefix,
+                next_batch_start_key,
                 buffered_rows,
                 readahead_rows,
                 is_exhausted,
@@ -154,12 +154,10 @@ impl VersionCursor {
             rows::scan_prefix(
                 table,
                 Space::Objects,
-                key_prefix,
-                start_key,
+                row_key_prefix,
+                next_batch_start_key,
                 &mut |row_key, value| {
-                    if owned_key_slots
-                        .is_some_and(|owned_key_slots| !owned_key_slots.owns_object_row(row_key))
-                    {
+                    if owned_key_slots.is_some_and(|slots| !slots.owns_object_row(row_key)) {
                         return Ok(ScanControl::Continue);
                     }
                     let key = parse_object_key(row_key).ok_or_else(|| {
@@ -180,9 +178,9 @@ impl VersionCursor {
                     })
                 },
             )?;
-            *readahead_rows = (*readahead_rows * INITIAL_READAHEAD).min(LIST_KEYS_MAX + 1);
+            *readahead_rows = (*readahead_rows * INITIAL_READAHEAD_ROWS).min(LIST_KEYS_MAX + 1);
             if let Some(last_row) = buffered_rows.back() {
-                *start_key = [last_row.row_key.as_slice(), &[0]].concat();
+                *next_batch_start_key = [last_row.row_key.as_slice(), &[0]].concat();
             }
         }
         Ok(self.buffered_rows.front())
@@ -251,7 +249,7 @@ impl<'a> MergingCursor<'a> {
     /// Positions both cursors at the start of the page.
     fn seek_to_start(&mut self, delimiter: Option<&str>) -> Result<(), TableError> {
         let request = self.request;
-        let Some((key, version)) = &request.after else {
+        let Some((key, version_ref)) = &request.after else {
             return Ok(());
         };
         if let Some(rolled_up_prefix) = common_prefix(key, &request.prefix, delimiter) {
@@ -259,17 +257,17 @@ impl<'a> MergingCursor<'a> {
             return Ok(());
         }
         let bucket = request.bucket;
-        let key_successor = [keys::object(bucket, key), vec![0]].concat();
-        let (Some(version), Ok(object_key)) = (*version, ObjectKey::new(key)) else {
-            self.current_cursor.seek(key_successor);
+        let row_key_after_current = [keys::object(bucket, key), vec![0]].concat();
+        let (Some(version_ref), Ok(object_key)) = (*version_ref, ObjectKey::new(key)) else {
+            self.current_cursor.seek(row_key_after_current);
             self.noncurrent_cursor
                 .seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
             return Ok(());
         };
-        let newest_version = versions::find(self.table, (bucket, &object_key), None)?;
+        let newest_version = versions::find_version(self.table, (bucket, &object_key), None)?;
         let version_at_listing_marker =
-            versions::find(self.table, (bucket, &object_key), Some(version))?;
-        let listing_marker_id = match (version_at_listing_marker, version) {
+            versions::find_version(self.table, (bucket, &object_key), Some(version_ref))?;
+        let listing_marker_id = match (version_at_listing_marker, version_ref) {
             (Some(version_at_listing_marker), _) => {
                 Some(version_at_listing_marker.row.attributes.id)
             }
@@ -296,11 +294,16 @@ impl<'a> MergingCursor<'a> {
             {
                 keys::object(bucket, key)
             } else {
-                key_successor
+                row_key_after_current
             },
         );
-        self.noncurrent_cursor
-            .seek([keys::noncurrent(bucket, key, listing_marker_id), vec![0]].concat());
+        self.noncurrent_cursor.seek(
+            [
+                keys::noncurrent_version(bucket, key, listing_marker_id),
+                vec![0],
+            ]
+            .concat(),
+        );
         self.resumed_key_and_newest_id =
             newest_version.map(|found_version| (key.clone(), found_version.row.attributes.id));
         Ok(())
@@ -316,7 +319,7 @@ impl<'a> MergingCursor<'a> {
         (
             self.current_cursor.readahead_rows,
             self.noncurrent_cursor.readahead_rows,
-        ) = (INITIAL_READAHEAD, INITIAL_READAHEAD);
+        ) = (INITIAL_READAHEAD_ROWS, INITIAL_READAHEAD_ROWS);
     }
 
     /// Returns the next version. A key's current version precedes its noncurrent ones.

@@ -62,7 +62,7 @@ mod usage;
 mod versions;
 
 pub use query::query_object_group;
-pub use restored::{is_garbage, replace_overrides};
+pub use restored::{replace_overrides, was_garbage_before_backup};
 pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
@@ -72,7 +72,7 @@ pub use split::{
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub use usage::is_usage_consistent;
-pub use usage::{is_usage_counted, object_count};
+pub use usage::{is_usage_backfill_complete, object_count};
 
 use super::keys;
 use super::rows::{self, BucketClosedState, GroupHead, LeaseRow};
@@ -89,17 +89,17 @@ use tenfour_types::{Body, BucketId, CommandId, ConfigVersion, LeaseId, MetaGroup
 /// result.
 pub fn init_object_group_tables(
     table: &mut dyn TableMut,
-    group: MetaGroupId,
+    group_id: MetaGroupId,
 ) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head == GroupHead::default() {
-        GroupHead { group, ..head }.save(table)
-    } else if head.group == group {
+        GroupHead { group_id, ..head }.save(table)
+    } else if head.group_id == group_id {
         Ok(())
     } else {
         Err(TableError::Corrupt(format!(
-            "the stored metadata tables belong to metadata group {}, not to {group}",
-            head.group
+            "the stored metadata tables belong to metadata group {}, not to {group_id}",
+            head.group_id
         )))
     }
 }
@@ -131,7 +131,7 @@ pub fn apply_object_group_command(
             *lease,
             *watermark,
         ),
-        IndexCommand::ClearOverrides { epoch, shards } => overrides::clear(
+        IndexCommand::ClearOverrides { epoch, shards } => overrides::clear_overrides(
             &mut ObjectGroupTxn {
                 table,
                 head,
@@ -148,7 +148,7 @@ pub fn apply_object_group_command(
             },
             shards,
         ),
-        IndexCommand::BuildStripeIndex { limit } => secondary_index::backfill(
+        IndexCommand::BuildStripeIndex { limit } => secondary_index::backfill_next_batch(
             &mut ObjectGroupTxn {
                 table,
                 head,
@@ -156,7 +156,7 @@ pub fn apply_object_group_command(
             },
             *limit,
         ),
-        IndexCommand::CountUsage { limit } => usage::backfill(
+        IndexCommand::CountUsage { limit } => usage::backfill_next_batch(
             &mut ObjectGroupTxn {
                 table,
                 head,
@@ -164,7 +164,7 @@ pub fn apply_object_group_command(
             },
             *limit,
         ),
-        IndexCommand::CountUsageMovingToChild { limit } => usage::leaving::backfill(
+        IndexCommand::CountUsageMovingToChild { limit } => usage::leaving::backfill_next_batch(
             &mut ObjectGroupTxn {
                 table,
                 head,
@@ -186,17 +186,17 @@ pub fn apply_object_group_command(
         }
         // Reject a stale config version. Otherwise a delayed duplicate of this command could clear
         // the state of a later import into the same bucket.
-        IndexCommand::ClearImport { .. } if envelope.config < head.config => {
+        IndexCommand::ClearImport { .. } if envelope.config_version < head.config_version => {
             Ok(Err(IndexRejection::StaleConfig {
-                current: head.config,
+                current: head.config_version,
             }))
         }
-        IndexCommand::ClearImport { bucket } => import::clear(table, *bucket),
+        IndexCommand::ClearImport { bucket } => import::clear_import(table, *bucket),
         IndexCommand::RecordImportProgress { bucket, progress } => {
             import::record_progress(table, *bucket, progress)
         }
         IndexCommand::RemoveEvents {
-            notification_target: target,
+            notification_target,
             below_event_number: end_event_number,
             error,
             dropped_event_numbers,
@@ -206,7 +206,7 @@ pub fn apply_object_group_command(
                 head,
                 log_index,
             },
-            target,
+            notification_target,
             *end_event_number,
             error,
             dropped_event_numbers,
@@ -217,13 +217,13 @@ pub fn apply_object_group_command(
                 head,
                 log_index,
             },
-            envelope.config,
+            envelope.config_version,
             *bucket,
             change,
         ),
         command => {
-            let lease = match admit_command(table, &head, envelope)? {
-                AdmissionDecision::Run(lease) => lease,
+            let lease_row = match admit_command(table, &head, envelope)? {
+                AdmissionDecision::Run(lease_row) => lease_row,
                 AdmissionDecision::Reply(reply) => return Ok(reply),
             };
             let mut txn = ObjectGroupTxn {
@@ -232,7 +232,7 @@ pub fn apply_object_group_command(
                 log_index,
             };
             let command = dates::clamp_timestamps(command, dates::load_cluster_time_ms(txn.table)?);
-            let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
+            let reply = apply_client_command(&mut txn, envelope.id, &lease_row, &command)?;
             tombstones::update_after_command(txn.table, &command, &reply)?;
             if !matches!(
                 reply,
@@ -252,7 +252,7 @@ pub fn apply_object_group_command(
 
 /// Returns the sequence number of the last fence that this group has committed.
 pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(GroupHead::load(table)?.last_fence)
+    Ok(GroupHead::load(table)?.last_fence_number)
 }
 
 /// Working state of an object metadata group while it applies one command to its tables.
@@ -274,7 +274,7 @@ fn admit_command(
     envelope: &Envelope<IndexCommand>,
 ) -> Result<AdmissionDecision, TableError> {
     let command_id = envelope.id;
-    let Some(lease) = load_lease_row(table, command_id.lease)? else {
+    let Some(lease_row) = load_lease_row(table, command_id.lease)? else {
         return Ok(AdmissionDecision::Reply(Err(IndexRejection::LeaseEnded)));
     };
     if let Some(reply) = rows::get(table, Space::Replies, &keys::command(command_id))?
@@ -282,16 +282,16 @@ fn admit_command(
     {
         return Ok(AdmissionDecision::Reply(reply));
     }
-    let rejection = if lease.ended_by_fence.is_some() {
+    let rejection = if lease_row.ended_by_fence.is_some() {
         IndexRejection::LeaseEnded
-    } else if command_id.sequence < lease.watermark.commands_below {
+    } else if command_id.sequence < lease_row.watermark.commands_below {
         IndexRejection::BelowWatermark
-    } else if envelope.config < head.config {
+    } else if envelope.config_version < head.config_version {
         IndexRejection::StaleConfig {
-            current: head.config,
+            current: head.config_version,
         }
     } else {
-        return Ok(AdmissionDecision::Run(lease));
+        return Ok(AdmissionDecision::Run(lease_row));
     };
     Ok(AdmissionDecision::Reply(Err(rejection)))
 }
@@ -303,7 +303,7 @@ fn load_lease_row(table: &dyn Table, lease_id: LeaseId) -> Result<Option<LeaseRo
 fn apply_client_command(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     command: &IndexCommand,
 ) -> Result<IndexReply, TableError> {
     match command {
@@ -316,7 +316,7 @@ fn apply_client_command(
         } => object::put(
             txn,
             command_id,
-            lease,
+            lease_row,
             (*bucket, key),
             precondition,
             manifest,
@@ -333,7 +333,7 @@ fn apply_client_command(
         } => object::put(
             txn,
             command_id,
-            lease,
+            lease_row,
             (*bucket, key),
             precondition,
             manifest,
@@ -352,12 +352,12 @@ fn apply_client_command(
             checksum,
             created_ms,
         } => {
-            let row = rows::UploadRow {
+            let upload_row = rows::UploadRow {
                 created_ms: *created_ms,
                 checksum: *checksum,
                 headers: headers.clone(),
             };
-            multipart::create(txn, command_id, (*bucket, key), &row)
+            multipart::create(txn, command_id, (*bucket, key), &upload_row)
         }
         IndexCommand::PutPart {
             bucket,
@@ -368,7 +368,7 @@ fn apply_client_command(
         } => multipart::put_part(
             txn,
             command_id,
-            lease,
+            lease_row,
             (*bucket, key),
             *upload,
             part,
@@ -428,7 +428,7 @@ fn apply_client_command(
             bucket,
             key,
             conditions,
-            marker_params: marker,
+            marker_params,
             deleted_ms,
         } => versions::delete(
             txn,
@@ -436,7 +436,7 @@ fn apply_client_command(
             (*bucket, key),
             None,
             conditions,
-            marker,
+            marker_params,
             *deleted_ms,
             false,
             Some(ReplicationStatus::Pending),
@@ -463,16 +463,16 @@ fn apply_client_command(
             bucket,
             key,
             version,
-            from,
-            new_extents: to,
+            old_extents,
+            new_extents,
             stripes,
         } => repack::switch_to_repacked_extents(
             txn,
             command_id,
-            lease,
+            lease_row,
             (*bucket, key),
             *version,
-            (from, to),
+            (old_extents, new_extents),
             stripes,
         ),
         IndexCommand::Encrypt {
@@ -483,7 +483,7 @@ fn apply_client_command(
         } => encrypt::switch_to_encrypted_copy(
             txn,
             command_id,
-            lease,
+            lease_row,
             (*bucket, key),
             *version,
             copy,
@@ -496,7 +496,7 @@ fn apply_client_command(
         } => restripe::switch_to_restriped_copy(
             txn,
             command_id,
-            lease,
+            lease_row,
             (*bucket, key),
             *version,
             copy,
@@ -508,7 +508,8 @@ fn apply_client_command(
             stripes,
             attributes,
         } => {
-            let (object, insertion) = ((*bucket, key), Some(VersionInsertion::Copied(attributes)));
+            let (bucket_and_key, insertion) =
+                ((*bucket, key), Some(VersionInsertion::Copied(attributes)));
             match &manifest.body {
                 body if attributes.is_marker
                     && (manifest.size > 0 || *body != Body::Extents(Vec::new())) =>
@@ -518,8 +519,8 @@ fn apply_client_command(
                 Body::Extents(_) => object::put(
                     txn,
                     command_id,
-                    lease,
-                    object,
+                    lease_row,
+                    bucket_and_key,
                     &Precondition::None,
                     manifest,
                     stripes,
@@ -528,7 +529,7 @@ fn apply_client_command(
                 Body::Parts { upload, .. } => multipart::complete(
                     txn,
                     command_id,
-                    object,
+                    bucket_and_key,
                     *upload,
                     &Precondition::None,
                     manifest,
@@ -544,14 +545,14 @@ fn apply_client_command(
         IndexCommand::PinVersion {
             bucket,
             key,
-            version,
-        } => pins::pin_version(txn, command_id, (*bucket, key), *version),
+            version_command_id,
+        } => pins::pin_version(txn, command_id, (*bucket, key), *version_command_id),
         IndexCommand::UnpinVersion {
             bucket,
             key,
-            version,
-            pin_command_id: pin,
-        } => pins::unpin_version(txn, *pin, (*bucket, key), *version),
+            version_command_id,
+            pin_command_id,
+        } => pins::unpin_version(txn, *pin_command_id, (*bucket, key), *version_command_id),
         IndexCommand::Fence { .. }
         | IndexCommand::AdvanceWatermark { .. }
         | IndexCommand::ClearOverrides { .. }
@@ -575,13 +576,13 @@ fn apply_client_command(
 /// deleted or has been deleted.
 fn check_bucket_and_key(
     txn: &ObjectGroupTxn<'_>,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    if !keys::is_valid_bucket_id(bucket) {
+    if !keys::is_valid_bucket_id(bucket_id) {
         return Ok(Err(malformed("invalid bucket id")));
     }
-    let owns_key = |slots: slots::KeySlotMap| slots.owns_key(bucket, key.as_str());
-    if !slots::KeySlotMap::load(txn.table, txn.head.group)?.is_none_or(owns_key) {
+    let owns_key = |key_slot_map: slots::KeySlotMap| key_slot_map.owns_key(bucket_id, key.as_str());
+    if !slots::KeySlotMap::load(txn.table, txn.head.group_id)?.is_none_or(owns_key) {
         // Older releases cannot decode `KeyMoved`, so return it only after a metadata group has
         // been split. Splits are possible only once no older release is running.
         let was_split = slots::last_split_version(txn.table)? > ConfigVersion(0);
@@ -593,7 +594,7 @@ fn check_bucket_and_key(
         return Ok(Err(rejection));
     }
     let closed_state: Option<BucketClosedState> =
-        rows::get(txn.table, Space::State, &keys::closed_bucket(bucket))?;
+        rows::get(txn.table, Space::State, &keys::closed_bucket(bucket_id))?;
     Ok(if closed_state.is_some() {
         Err(IndexRejection::BucketClosed)
     } else {

@@ -47,13 +47,13 @@ pub(super) fn create(
 pub(super) fn put_part(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
     part: &Part,
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
-    if part.version != command_id || !(1..=PARTS_MAX).contains(&part.number) {
+    if part.command_id != command_id || !(1..=PARTS_MAX).contains(&part.number) {
         return Ok(Err(malformed(
             "the part number is out of range, or the part's version is not the id of the command that stores it",
         )));
@@ -63,7 +63,7 @@ pub(super) fn put_part(
     let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
-        lease,
+        lease_row,
         part.size,
         &part.extents,
         stripes
@@ -71,12 +71,12 @@ pub(super) fn put_part(
 
     let part_row_key = keys::part(upload_id, part.number);
     let old_part: Option<Part> = rows::get(txn.table, Space::Parts, &part_row_key)?;
-    let usage_before = Usage::parts(old_part.as_ref().map_or(0, |old_part| old_part.size));
+    let usage_before = Usage::of_parts(old_part.as_ref().map_or(0, |old_part| old_part.size));
     reject!(usage::check_quota(
         txn.table,
         bucket_and_key.0,
         usage_before,
-        Usage::parts(part.size)
+        Usage::of_parts(part.size)
     )?);
     validated_stripes.write(txn.table)?;
     let upload_key = open_upload_key(bucket_and_key, upload_id);
@@ -85,7 +85,7 @@ pub(super) fn put_part(
         bucket_and_key.0,
         UsageRow::Upload(&upload_key),
         usage_before,
-        Usage::parts(part.size),
+        Usage::of_parts(part.size),
     )?;
     rows::put(txn.table, Space::Parts, part_row_key, part)?;
     if let Some(old_part) = old_part {
@@ -113,13 +113,21 @@ pub(super) fn complete(
         upload_id,
     );
     if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_upload_key)? {
-        let CompletedUploadRow { version, etag } = rows::decode_leading_fields(&encoded_row)?;
-        let version_id = rows::decode(&encoded_row)
-            .map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
+        let CompletedUploadRow {
+            manifest_version,
+            etag,
+        } = rows::decode_leading_fields(&encoded_row)?;
+        let version_id = rows::decode(&encoded_row).map_or(
+            VersionId::default(),
+            |CompletedVersionRow { version_id, .. }| version_id,
+        );
         return Ok(Ok(match insertion {
-            None => IndexSuccess::Completed { version, etag },
+            None => IndexSuccess::Completed {
+                version_command_id: manifest_version,
+                etag,
+            },
             Some(_) => IndexSuccess::CompletedVersion {
-                version,
+                version_command_id: manifest_version,
                 etag,
                 version_id,
             },
@@ -149,10 +157,13 @@ pub(super) fn complete(
     reject!(current_object.check_precondition(precondition));
 
     let completed_row = CompletedUploadRow {
-        version: command_id,
+        manifest_version: command_id,
         etag: manifest.etag,
     };
-    let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
+    let (parts_usage, object_usage) = (
+        Usage::of_parts(all_parts_bytes),
+        Usage::of_object(manifest.size),
+    );
     let success = match insertion {
         None => {
             reject!(current_object.check_replaceable(txn)?);
@@ -170,26 +181,28 @@ pub(super) fn complete(
                 &completed_row,
             )?;
             IndexSuccess::Completed {
-                version: command_id,
+                version_command_id: command_id,
                 etag: manifest.etag,
             }
         }
         Some(insertion) => {
-            let insertion = reject!(insertion.check(txn, bucket_and_key)?);
+            let checked_insertion = reject!(insertion.check(txn, bucket_and_key)?);
             reject!(usage::check_quota(
                 txn.table,
                 bucket_and_key.0,
-                insertion.replaced_usage().saturating_add(parts_usage),
+                checked_insertion
+                    .replaced_usage()
+                    .saturating_add(parts_usage),
                 object_usage
             )?);
-            let version_id = insertion.apply(txn, command_id, bucket_and_key, manifest)?;
+            let version_id = checked_insertion.apply(txn, command_id, bucket_and_key, manifest)?;
             let row = CompletedVersionRow {
-                completed: completed_row,
-                id: version_id,
+                completed_upload: completed_row,
+                version_id,
             };
             rows::put(txn.table, Space::Uploads, completed_upload_key, &row)?;
             IndexSuccess::CompletedVersion {
-                version: command_id,
+                version_command_id: command_id,
                 etag: manifest.etag,
                 version_id,
             }
@@ -210,7 +223,7 @@ pub(super) fn complete(
             command_id,
             1,
             ReleaseItem::Parts {
-                upload: upload_id,
+                upload_id,
                 part_numbers: unlisted_part_numbers,
             },
         )?;
@@ -231,7 +244,7 @@ pub(super) fn abort(
         open_upload_key(bucket_and_key, upload_id),
         usage::parts_size_and_count(txn.table, upload_id)?,
     );
-    let parts_usage = Usage::parts(parts_bytes);
+    let parts_usage = Usage::of_parts(parts_bytes);
     usage::record_change(
         txn.table,
         bucket_and_key.0,
@@ -253,10 +266,10 @@ fn check_upload_exists(
     bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let upload_row = txn
+    let encoded_upload_row = txn
         .table
         .get(Space::Uploads, &open_upload_key(bucket_and_key, upload_id))?;
-    Ok(if upload_row.is_some() {
+    Ok(if encoded_upload_row.is_some() {
         Ok(())
     } else {
         Err(IndexRejection::NoSuchUpload)
@@ -283,26 +296,24 @@ fn validate_listed_parts(
         &prefix,
         &mut |_, value| {
             let part_head: PartHead = rows::decode_leading_fields(value)?;
-            stored_parts.insert(part_head.number, part_head);
+            stored_parts.insert(part_head.part_number, part_head);
             Ok(ScanControl::Continue)
         },
     )?;
     let all_parts_bytes = stored_parts
         .values()
-        .fold(0u64, |all_parts_bytes, part_head| {
-            all_parts_bytes.saturating_add(part_head.size)
-        });
+        .fold(0u64, |sum, part_head| sum.saturating_add(part_head.size));
     let mut listed_bytes = 0u64;
-    for (index, part) in listed_parts.iter().enumerate() {
-        match stored_parts.remove(&part.number) {
+    for (index, part_ref) in listed_parts.iter().enumerate() {
+        match stored_parts.remove(&part_ref.number) {
             Some(part_head)
-                if part_head.version == part.version && part_head.size == part.bytes => {}
-            _ => return Ok(Err(IndexRejection::InvalidPart(part.number))),
+                if part_head.version == part_ref.version && part_head.size == part_ref.bytes => {}
+            _ => return Ok(Err(IndexRejection::InvalidPart(part_ref.number))),
         }
-        if index + 1 < listed_parts.len() && part.bytes < PART_BYTES_MIN {
-            return Ok(Err(IndexRejection::PartTooSmall(part.number)));
+        if index + 1 < listed_parts.len() && part_ref.bytes < PART_BYTES_MIN {
+            return Ok(Err(IndexRejection::PartTooSmall(part_ref.number)));
         }
-        listed_bytes = listed_bytes.saturating_add(part.bytes);
+        listed_bytes = listed_bytes.saturating_add(part_ref.bytes);
     }
     if listed_bytes != object_size {
         return Ok(Err(malformed(

@@ -20,7 +20,7 @@ use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, 
 pub(super) fn put(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     bucket_and_key: (BucketId, &ObjectKey),
     precondition: &Precondition,
     manifest: &Manifest,
@@ -43,7 +43,7 @@ pub(super) fn put(
     let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
-        lease,
+        lease_row,
         manifest.size,
         extents,
         stripes
@@ -57,21 +57,21 @@ pub(super) fn put(
             txn.table,
             bucket_and_key.0,
             current_object.usage(),
-            Usage::object(manifest.size)
+            Usage::of_object(manifest.size)
         )?);
         validated_stripes.write(txn.table)?;
         current_object.replace_or_delete(txn, command_id, bucket_and_key, Some(manifest))?;
         return Ok(Ok(IndexSuccess::Done));
     };
-    let insertion = reject!(insertion.check(txn, bucket_and_key)?);
+    let checked_insertion = reject!(insertion.check(txn, bucket_and_key)?);
     reject!(usage::check_quota(
         txn.table,
         bucket_and_key.0,
-        insertion.replaced_usage(),
-        Usage::object(manifest.size)
+        checked_insertion.replaced_usage(),
+        Usage::of_object(manifest.size)
     )?);
     validated_stripes.write(txn.table)?;
-    Ok(Ok(IndexSuccess::Version(insertion.apply(
+    Ok(Ok(IndexSuccess::Version(checked_insertion.apply(
         txn,
         command_id,
         bucket_and_key,
@@ -141,7 +141,7 @@ impl CurrentObject {
         self.manifest_head_and_encoded_row
             .as_ref()
             .map_or(Usage::default(), |(manifest_head, _)| {
-                Usage::object(manifest_head.size)
+                Usage::of_object(manifest_head.size)
             })
     }
 
@@ -169,7 +169,7 @@ impl CurrentObject {
         new_manifest: Option<&Manifest>,
     ) -> Result<(), TableError> {
         let usage_after =
-            new_manifest.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
+            new_manifest.map_or(Usage::default(), |manifest| Usage::of_object(manifest.size));
         usage::record_change(
             txn.table,
             bucket,

@@ -29,24 +29,28 @@ pub(super) fn stripe_states(
     if stripe_ids.is_empty() {
         return Ok(Vec::new());
     }
-    let (head, leases, ancestor_groups) = (
+    let (head, lease_rows, ancestor_group_ids) = (
         GroupHead::load(table)?,
         rows::load_lease_rows(table)?,
-        slots::ancestor_groups(table)?,
+        slots::load_ancestor_group_ids(table)?,
     );
     let stripe_state = |stripe_id: &StripeId| {
-        if stripe_id.meta_group != head.group && !ancestor_groups.contains(&stripe_id.meta_group) {
+        if stripe_id.meta_group != head.group_id
+            && !ancestor_group_ids.contains(&stripe_id.meta_group)
+        {
             return Ok(StripeState::Unknown);
         }
         let row: Option<StripeRow> = rows::get(table, Space::Stripes, &stripe_id.to_bytes())?;
         Ok(match row {
             Some(StripeRow {
-                group, overrides, ..
+                group: placement_group,
+                overrides,
+                ..
             }) => StripeState::Referenced {
-                placement_group: group,
+                placement_group,
                 overrides,
             },
-            None => state_without_row(&leases, *stripe_id),
+            None => state_without_row(&lease_rows, *stripe_id),
         })
     };
     stripe_ids
@@ -58,20 +62,20 @@ pub(super) fn stripe_states(
 
 /// Returns the state of a stripe that has no row.
 pub(super) fn state_without_row(
-    leases: &BTreeMap<LeaseId, LeaseRow>,
+    lease_rows: &BTreeMap<LeaseId, LeaseRow>,
     stripe_id: StripeId,
 ) -> StripeState {
-    match leases.get(&stripe_id.lease) {
-        Some(lease)
-            if lease.ended_by_fence.is_some()
-                || stripe_id.counter < lease.watermark.stripes_below =>
+    match lease_rows.get(&stripe_id.lease) {
+        Some(lease_row)
+            if lease_row.ended_by_fence.is_some()
+                || stripe_id.counter < lease_row.watermark.stripes_below =>
         {
             StripeState::Garbage
         }
         Some(_) => StripeState::Undecided,
         // Lease ids only increase. An unknown lease id that is lower than the newest known id
         // therefore belongs to a lease that has ended and been pruned.
-        None if leases
+        None if lease_rows
             .last_key_value()
             .is_some_and(|(newest_lease_id, _)| stripe_id.lease < *newest_lease_id) =>
         {

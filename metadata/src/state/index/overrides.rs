@@ -24,45 +24,47 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 
-/// Clears the overrides of shards that are now on their home disk. `epoch` is the cluster map epoch
+/// Clears the overrides of shards that are now on their home disk. `repair_epoch` is the cluster map epoch
 /// that repair used.
-pub(super) fn clear(
+pub(super) fn clear_overrides(
     txn: &mut ObjectGroupTxn<'_>,
-    epoch: Epoch,
+    repair_epoch: Epoch,
     shards: &[DisplacedShard],
 ) -> Result<IndexReply, TableError> {
-    if epoch > txn.head.epoch {
+    if repair_epoch > txn.head.epoch {
         return Ok(Err(malformed(
             "the command's cluster map epoch is newer than the last one that this metadata group applied",
         )));
     }
-    if epoch < txn.head.oldest_accepted_epoch {
+    if repair_epoch < txn.head.oldest_accepted_epoch {
         return Ok(Err(IndexRejection::StaleEpoch {
             oldest: txn.head.oldest_accepted_epoch,
         }));
     }
     for DisplacedShard {
         stripe,
-        index,
+        shard_index,
         disk,
     } in shards
     {
-        let key = stripe.to_bytes();
-        let Some(mut row): Option<StripeRow> = rows::get(txn.table, Space::Stripes, &key)? else {
+        let stripe_row_key = stripe.to_bytes();
+        let Some(mut row): Option<StripeRow> =
+            rows::get(txn.table, Space::Stripes, &stripe_row_key)?
+        else {
             continue;
         };
         let was_slot_reassigned = || {
-            stripes::slots_moved_since(txn.table, &txn.head, row.group, epoch)
-                .map(|moved_slots| moved_slots.contains_key(index))
+            stripes::slots_moved_since(txn.table, &txn.head, row.group, repair_epoch)
+                .map(|moved_slots| moved_slots.contains_key(shard_index))
         };
-        if row.override_for(*index) != Some(*disk) || was_slot_reassigned()? {
+        if row.override_for(*shard_index) != Some(*disk) || was_slot_reassigned()? {
             continue;
         }
         let old_row = row.clone();
         row.overrides
-            .retain(|shard_override| shard_override.index != *index);
-        secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
-        rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
+            .retain(|shard_override| shard_override.index != *shard_index);
+        secondary_index::update_stripe_index(txn.table, Some(&old_row), Some(&row))?;
+        rows::put(txn.table, Space::Stripes, stripe_row_key.to_vec(), &row)?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
@@ -77,14 +79,16 @@ pub(super) fn relocate_overrides(
     for (
         DisplacedShard {
             stripe,
-            index,
+            shard_index,
             disk,
         },
         new_disk_id,
     ) in shards
     {
-        let key = stripe.to_bytes();
-        let Some(mut row): Option<StripeRow> = rows::get(txn.table, Space::Stripes, &key)? else {
+        let stripe_row_key = stripe.to_bytes();
+        let Some(mut row): Option<StripeRow> =
+            rows::get(txn.table, Space::Stripes, &stripe_row_key)?
+        else {
             continue;
         };
         let is_new_disk_closed = txn
@@ -92,28 +96,29 @@ pub(super) fn relocate_overrides(
             .get(Space::State, &keys::closed_disk(*new_disk_id))?
             .is_some();
         let old_row = row.clone();
-        let matching_override = row
-            .overrides
-            .iter_mut()
-            .find(|shard_override| shard_override.index == *index && shard_override.disk == *disk);
+        let matching_override = row.overrides.iter_mut().find(|shard_override| {
+            shard_override.index == *shard_index && shard_override.disk == *disk
+        });
         let Some(matching_override) = matching_override.filter(|_| !is_new_disk_closed) else {
             continue;
         };
         matching_override.disk = *new_disk_id;
-        secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
-        rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
+        secondary_index::update_stripe_index(txn.table, Some(&old_row), Some(&row))?;
+        rows::put(txn.table, Space::Stripes, stripe_row_key.to_vec(), &row)?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
 
 /// Returns a page of the stripe rows that have overrides.
-pub(super) fn list(
+pub(super) fn list_stripes_with_overrides(
     table: &dyn Table,
     start_after: Option<StripeId>,
     limit: u32,
 ) -> Result<Vec<StripeRow>, TableError> {
-    let mut start_key =
-        start_after.map_or_else(|| keys::state(tag::STRIPE_WITH_OVERRIDES), keys::overridden);
+    let mut start_key = start_after.map_or_else(
+        || keys::state(tag::STRIPE_WITH_OVERRIDES),
+        keys::stripe_with_overrides,
+    );
     if start_after.is_some() {
         start_key.push(0);
     }
@@ -128,7 +133,7 @@ pub(super) fn list(
             if stripe_ids.len() == limit {
                 return Ok(ScanControl::Stop);
             }
-            stripe_ids.push(keys::parse_overridden(key).ok_or_else(|| {
+            stripe_ids.push(keys::parse_stripe_with_overrides(key).ok_or_else(|| {
                 TableError::Corrupt("invalid key in the index of stripes with overrides".into())
             })?);
             Ok(ScanControl::Continue)

@@ -25,15 +25,15 @@ const PINNED_LOG_INDEX: u64 = u64::MAX;
 pub(super) fn pin_version(
     txn: &mut ObjectGroupTxn<'_>,
     pin_id: CommandId,
-    (bucket, key): (BucketId, &ObjectKey),
+    (bucket_id, key): (BucketId, &ObjectKey),
     manifest_version: CommandId,
 ) -> Result<IndexReply, TableError> {
-    if let Err(rejection) = check_bucket_and_key(txn, (bucket, key))? {
+    if let Err(rejection) = check_bucket_and_key(txn, (bucket_id, key))? {
         return Ok(Err(rejection));
     }
     let release_floor = txn.head.release_floor;
     let is_readable = |row: &ReplacedRow| {
-        row.replaced_at_index > release_floor && row.bucket == bucket && row.key == key.as_str()
+        row.replaced_at_index > release_floor && row.bucket == bucket_id && row.key == key.as_str()
     };
     let Some(row) = load_replaced_row(txn.table, manifest_version)?.filter(is_readable) else {
         return Ok(Err(IndexRejection::NoSuchVersion));
@@ -72,7 +72,7 @@ pub(super) fn any_pins_exist(table: &dyn Table) -> Result<bool, TableError> {
 /// metadata group after a split. Examines up to `row_budget` pins, beginning at the row key
 /// `start_key`, and deducts them from the budget. Returns the row key at which to continue, or
 /// `None` if all pins have been examined.
-pub(super) fn remove_stale(
+pub(super) fn remove_stale_pins(
     txn: &mut ObjectGroupTxn<'_>,
     start_key: &[u8],
     row_budget: &mut usize,
@@ -93,14 +93,14 @@ pub(super) fn remove_stale(
             Ok(ScanControl::Continue)
         },
     )?;
-    let key_ownership = slots::KeySlotMap::load(txn.table, txn.head.group)?;
+    let owned_key_slots = slots::KeySlotMap::load(txn.table, txn.head.group_id)?;
     for (manifest_version, pin_id) in pins {
-        let lease = load_lease_row(txn.table, pin_id.lease)?;
-        let is_lease_live = lease.is_some_and(|lease| lease.ended_by_fence.is_none());
+        let lease_row = load_lease_row(txn.table, pin_id.lease)?;
+        let is_lease_live = lease_row.is_some_and(|row| row.ended_by_fence.is_none());
         let is_key_owned = load_replaced_row(txn.table, manifest_version)?.is_some_and(|row| {
-            key_ownership
+            owned_key_slots
                 .as_ref()
-                .is_none_or(|slots| slots.owns_key(row.bucket, &row.key))
+                .is_none_or(|key_slot_map| key_slot_map.owns_key(row.bucket, &row.key))
         });
         if !is_lease_live || !is_key_owned {
             remove_pin(txn, manifest_version, pin_id)?;

@@ -49,7 +49,7 @@ pub fn query_object_group(
         execute_query(table, query)?
     };
     Ok(VersionedIndexResponse {
-        config: GroupHead::load(table)?.config,
+        config_version: GroupHead::load(table)?.config_version,
         applied_index,
         response,
         grouping_version: slots::last_split_version(table)?,
@@ -83,27 +83,27 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
         }
         IndexQuery::Objects {
             bucket,
-            keys_and_ranges: reads,
-        } => IndexResponse::Objects(query_objects(table, *bucket, reads)?),
+            keys_and_ranges,
+        } => IndexResponse::Objects(query_objects(table, *bucket, keys_and_ranges)?),
         IndexQuery::ObjectPart {
             bucket,
             key,
-            number,
-        } => IndexResponse::Object(query_object_part(table, (*bucket, key), *number)?),
+            part_position,
+        } => IndexResponse::Object(query_object_part(table, (*bucket, key), *part_position)?),
         IndexQuery::Segments {
             bucket,
             key,
-            version,
+            version_command_id,
             range,
         } => {
-            let manifest = find_manifest(table, (*bucket, key), *version, None)?;
+            let manifest = find_manifest(table, (*bucket, key), *version_command_id, None)?;
             IndexResponse::Segments(
                 manifest
                     .map(|manifest| segments_in_range(table, &manifest, *range))
                     .transpose()?,
             )
         }
-        IndexQuery::List(request) => IndexResponse::List(list::list(table, request)?),
+        IndexQuery::List(request) => IndexResponse::List(list::list_objects(table, request)?),
         IndexQuery::Uploads {
             bucket,
             prefix,
@@ -120,24 +120,28 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             bucket,
             key,
             upload,
-            after: start_after,
+            after_part_number,
             limit,
-        } => IndexResponse::Parts(list_parts(
+        } => IndexResponse::Parts(list_upload_parts(
             table,
             (*bucket, key),
             *upload,
-            *start_after,
+            *after_part_number,
             *limit,
         )?),
         IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_bucket_empty(table, *bucket)?),
         IndexQuery::Stripes {
             after: start_after,
             limit,
-        } => IndexResponse::Stripes(rows::stripes(table, *start_after, *limit)?),
+        } => IndexResponse::Stripes(rows::list_stripes(table, *start_after, *limit)?),
         IndexQuery::StripesWithOverrides {
             after: start_after,
             limit,
-        } => IndexResponse::Stripes(overrides::list(table, *start_after, *limit)?),
+        } => IndexResponse::Stripes(overrides::list_stripes_with_overrides(
+            table,
+            *start_after,
+            *limit,
+        )?),
         IndexQuery::StripesMatching {
             selectors,
             after: start_after,
@@ -149,18 +153,18 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             *limit,
         )?),
         IndexQuery::StripeIds {
-            groups,
+            placement_groups,
             after: start_after,
             up_to,
             limit,
-        } => IndexResponse::StripeIds(secondary_index::stripe_ids_of_groups(
+        } => IndexResponse::StripeIds(secondary_index::stripes_in_placement_groups(
             table,
-            groups,
+            placement_groups,
             (*start_after, *up_to),
             *limit,
         )?),
         IndexQuery::PendingRelease => {
-            IndexResponse::PendingRelease(release::oldest_pending(table)?)
+            IndexResponse::PendingRelease(release::oldest_pending_release(table)?)
         }
         IndexQuery::StripeStates { stripes } => {
             IndexResponse::StripeStates(outcome::stripe_states(table, stripes)?)
@@ -170,22 +174,27 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             key,
             version: version_ref,
             range,
-            part,
+            part_position,
         } => IndexResponse::Object(query_version(
             table,
             (*bucket, key),
             *version_ref,
             *range,
-            *part,
+            *part_position,
         )?),
         IndexQuery::VersionSegments {
             bucket,
             key,
-            version,
-            version_id: id,
+            version_command_id,
+            version_id,
             range,
         } => {
-            let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
+            let manifest = find_manifest(
+                table,
+                (*bucket, key),
+                *version_command_id,
+                Some(*version_id),
+            )?;
             IndexResponse::Segments(
                 manifest
                     .map(|manifest| segments_in_range(table, &manifest, *range))
@@ -193,24 +202,29 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             )
         }
         IndexQuery::Versions(request) => {
-            IndexResponse::Versions(list_versions::list(table, request)?)
+            IndexResponse::Versions(list_versions::list_versions_page(table, request)?)
         }
         IndexQuery::Time => IndexResponse::Time(dates::load_cluster_time_ms(table)?),
         IndexQuery::Events {
-            notification_target: target,
+            notification_target,
             limit,
-        } => IndexResponse::Events(events::list_events(table, target, *limit)?),
+        } => IndexResponse::Events(events::list_events(table, notification_target, *limit)?),
         IndexQuery::ObjectParts {
             bucket,
             key,
-            version,
-            version_id: id,
-            after: start_after,
+            version_command_id,
+            version_id,
+            after_part_number,
             limit,
         } => {
-            let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
+            let manifest = find_manifest(
+                table,
+                (*bucket, key),
+                *version_command_id,
+                Some(*version_id),
+            )?;
             let parts = manifest
-                .map(|manifest| list_object_parts(table, &manifest, *start_after, *limit))
+                .map(|manifest| list_object_parts(table, &manifest, *after_part_number, *limit))
                 .transpose()?;
             IndexResponse::ObjectParts(parts)
         }
@@ -228,7 +242,7 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             *limit,
             *bytes_max,
         )?),
-        IndexQuery::Shapes => IndexResponse::Shapes(shapes::complete_counts(table)?),
+        IndexQuery::Shapes => IndexResponse::Shapes(shapes::shape_counts_if_complete(table)?),
         IndexQuery::ReplicationBacklogs { after } => {
             IndexResponse::ReplicationBacklogs(replication::list_backlogs(table, *after)?)
         }
@@ -261,7 +275,8 @@ fn query_object(
     range: Option<(u64, u64)>,
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    row.map(|row| object_view(table, row, range)).transpose()
+    row.map(|row| build_object_view(table, row, range))
+        .transpose()
 }
 
 /// Looks up the current version of each key, in order, with the segments that overlap the key's
@@ -274,15 +289,15 @@ fn query_objects(
     let (mut views, mut response_bytes) = (Vec::new(), 0_usize);
     let mut cached_stripe_row = None;
     for (key, range) in keys_and_ranges.iter().take(BATCH_ITEMS_MAX) {
-        let view = match versions::find(table, (bucket, key), None)? {
-            Some(version) => Some(ObjectView {
+        let view = match versions::find_version(table, (bucket, key), None)? {
+            Some(found_version) => Some(ObjectView {
                 segments: collect_segments(
                     table,
-                    &version.row.manifest,
+                    &found_version.row.manifest,
                     *range,
                     &mut cached_stripe_row,
                 )?,
-                ..object_view(table, version.row, None)?
+                ..build_object_view(table, found_version.row, None)?
             }),
             None => None,
         };
@@ -305,7 +320,7 @@ fn query_object_part(
     part_number: u32,
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    row.map(|row| part_view(table, row, part_number))
+    row.map(|row| build_part_view(table, row, part_number))
         .transpose()
 }
 
@@ -316,16 +331,16 @@ fn query_version(
     range: Option<(u64, u64)>,
     part_number: Option<u32>,
 ) -> Result<Option<ObjectView>, TableError> {
-    let version_row =
-        versions::find(table, bucket_and_key, version_ref)?.map(|found_version| found_version.row);
+    let version_row = versions::find_version(table, bucket_and_key, version_ref)?
+        .map(|found_version| found_version.row);
     let to_view = |row| match part_number {
-        None => object_view(table, row, range),
-        Some(number) => part_view(table, row, number),
+        None => build_object_view(table, row, range),
+        Some(number) => build_part_view(table, row, number),
     };
     version_row.map(to_view).transpose()
 }
 
-fn object_view(
+fn build_object_view(
     table: &dyn Table,
     VersionRow {
         attributes,
@@ -349,28 +364,28 @@ fn object_view(
     })
 }
 
-fn part_view(
+fn build_part_view(
     table: &dyn Table,
     row: VersionRow,
     part_number: u32,
 ) -> Result<ObjectView, TableError> {
     let Body::Parts { upload, parts } = &row.manifest.body else {
-        return object_view(table, row, Some((0, u64::MAX)));
+        return build_object_view(table, row, Some((0, u64::MAX)));
     };
-    let (mut offset, mut requested_part) = (0, None);
+    let (mut part_offset, mut requested_part) = (0, None);
     for (position, part) in (1..).zip(parts) {
         if position == part_number {
             requested_part = Some(*part);
             break;
         }
-        offset += part.bytes;
+        part_offset += part.bytes;
     }
-    let range = requested_part.map(|part| (offset, offset + part.bytes));
+    let range = requested_part.map(|part| (part_offset, part_offset + part.bytes));
     let body = Body::Parts {
         upload: *upload,
         parts: requested_part.into_iter().collect(),
     };
-    let view = object_view(table, row, range)?;
+    let view = build_object_view(table, row, range)?;
     Ok(ObjectView {
         manifest: Manifest {
             body,
@@ -386,7 +401,7 @@ fn part_view(
 fn find_manifest(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
-    command_id: CommandId,
+    manifest_version: CommandId,
     version_id: Option<VersionId>,
 ) -> Result<Option<Manifest>, TableError> {
     let current_row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
@@ -394,12 +409,13 @@ fn find_manifest(
         // A query without a version id comes from a read that started before versioning was enabled
         // on the bucket. Such a read is for the null version.
         None => {
-            let null_version = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
+            let null_version =
+                versions::find_version(table, (bucket, key), Some(VersionRef::Null))?;
             Ok(null_version.map(|found_version| found_version.row))
         }
-        Some(id) => VersionRow::get(table, &keys::noncurrent(bucket, key.as_str(), id)),
+        Some(id) => VersionRow::get(table, &keys::noncurrent_version(bucket, key.as_str(), id)),
     };
-    let is_requested = |row: &VersionRow| row.manifest.version == command_id;
+    let is_requested = |row: &VersionRow| row.manifest.version == manifest_version;
     if let Some(row) = current_row
         .filter(is_requested)
         .map_or_else(find_noncurrent, |row| Ok(Some(row)))?
@@ -407,8 +423,11 @@ fn find_manifest(
     {
         return Ok(Some(row.manifest));
     }
-    let replaced_row: Option<ReplacedRow> =
-        rows::get(table, Space::ReplacedVersions, &keys::command(command_id))?;
+    let replaced_row: Option<ReplacedRow> = rows::get(
+        table,
+        Space::ReplacedVersions,
+        &keys::command(manifest_version),
+    )?;
     let release_floor = GroupHead::load(table)?.release_floor;
     let is_readable = |replaced_row: &ReplacedRow| {
         replaced_row.replaced_at_index > release_floor
@@ -423,7 +442,7 @@ fn find_manifest(
 fn list_object_parts(
     table: &dyn Table,
     manifest: &Manifest,
-    start_after: u32,
+    after_part_number: u32,
     limit: u32,
 ) -> Result<PartPage, TableError> {
     let Body::Parts { upload, parts } = &manifest.body else {
@@ -431,7 +450,7 @@ fn list_object_parts(
     };
     let mut remaining_parts = parts
         .iter()
-        .filter(|part| part.number > start_after)
+        .filter(|part| part.number > after_part_number)
         .peekable();
     let mut page = PartPage::default();
     while page.parts.len() < (limit as usize).min(LIST_KEYS_MAX)
@@ -449,14 +468,15 @@ fn list_object_parts(
 /// Returns the row of a part that a manifest references.
 pub(super) fn load_part_row(
     table: &dyn Table,
-    upload: UploadId,
+    upload_id: UploadId,
     part_ref: &PartRef,
 ) -> Result<Part, TableError> {
-    let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, part_ref.number))?;
-    row.filter(|row| row.version == part_ref.version)
+    let row: Option<Part> =
+        rows::get(table, Space::Parts, &keys::part(upload_id, part_ref.number))?;
+    row.filter(|row| row.command_id == part_ref.version)
         .ok_or_else(|| {
             TableError::Corrupt(format!(
-                "the metadata record of part {} of multipart upload {upload} is missing",
+                "the metadata record of part {} of multipart upload {upload_id} is missing",
                 part_ref.number
             ))
         })
@@ -524,11 +544,11 @@ impl SegmentCollector<'_> {
             }
             let extent_end = self.offset + u64::from(extent.bytes);
             if extent_end > self.range.0 {
-                let row = self.load_stripe_row(extent.stripe)?;
+                let stripe_row = self.load_stripe_row(extent.stripe)?;
                 self.segments.push(Segment {
                     object_offset: self.offset,
                     extent: *extent,
-                    stripe_row: row,
+                    stripe_row,
                 });
             }
             self.offset = extent_end;
@@ -565,30 +585,30 @@ fn list_uploads(
     let start_key = match start_after {
         None => key_prefix.clone(),
         Some((key, None)) => keys::prefix_end(keys::uploads_of_key(upload_tag::OPEN, bucket, key)),
-        Some((key, Some(upload))) => {
-            let mut start_key = keys::upload(upload_tag::OPEN, bucket, key, *upload);
+        Some((key, Some(upload_id))) => {
+            let mut start_key = keys::upload(upload_tag::OPEN, bucket, key, *upload_id);
             start_key.push(0);
             start_key
         }
     };
     let limit = (limit as usize).min(LIST_KEYS_MAX);
-    let (mut upload_views, key_ownership) = (Vec::new(), slots::ownership_filter(table)?);
+    let (mut upload_views, owned_key_slots) = (Vec::new(), slots::ownership_filter(table)?);
     rows::scan_prefix(
         table,
         Space::Uploads,
         &key_prefix,
         &key_prefix.clone().max(start_key),
-        &mut |key, value| {
-            if key_ownership
+        &mut |row_key, value| {
+            if owned_key_slots
                 .as_ref()
-                .is_some_and(|key_ownership| !key_ownership.owns_upload_row(key))
+                .is_some_and(|key_slot_map| !key_slot_map.owns_upload_row(row_key))
             {
                 return Ok(ScanControl::Continue);
             }
             if upload_views.len() == limit {
                 return Ok(ScanControl::Stop);
             }
-            let mut view = upload_view(key, value)?;
+            let mut view = decode_upload_view(row_key, value)?;
             // Drop the headers that listings do not show: with them, a page could exceed the
             // maximum message size.
             view.headers.0.retain(|(name, value)| {
@@ -602,37 +622,37 @@ fn list_uploads(
     Ok(upload_views)
 }
 
-fn upload_view(upload_row_key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
-    let (object_key, upload_id) = keys::parse_upload(upload_row_key)
+fn decode_upload_view(upload_row_key: &[u8], encoded_row: &[u8]) -> Result<UploadView, TableError> {
+    let (object_key, upload) = keys::parse_upload(upload_row_key)
         .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
     let UploadRow {
         created_ms,
         checksum,
         headers,
-    } = rows::decode(value)?;
+    } = rows::decode(encoded_row)?;
     Ok(UploadView {
         key: object_key,
-        upload: upload_id,
+        upload,
         created_ms,
         checksum,
         headers,
     })
 }
 
-fn list_parts(
+fn list_upload_parts(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
     upload_id: UploadId,
-    start_after: u32,
+    after_part_number: u32,
     limit: u32,
 ) -> Result<Option<UploadPartsPage>, TableError> {
     let row_key = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload_id);
-    let Some(value) = table.get(Space::Uploads, &row_key)? else {
+    let Some(encoded_upload_row) = table.get(Space::Uploads, &row_key)? else {
         return Ok(None);
     };
     let limit = limit.min(PARTS_MAX) as usize;
     let (mut parts, mut has_more) = (Vec::new(), false);
-    let start_key = keys::part(upload_id, start_after.saturating_add(1));
+    let start_key = keys::part(upload_id, after_part_number.saturating_add(1));
     rows::scan_prefix(
         table,
         Space::Parts,
@@ -651,14 +671,14 @@ fn list_parts(
         },
     )?;
     Ok(Some(UploadPartsPage {
-        upload: upload_view(&row_key, &value)?,
+        upload: decode_upload_view(&row_key, &encoded_upload_row)?,
         parts,
         has_more,
     }))
 }
 
 fn is_bucket_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
-    let (mut is_empty, key_ownership) = (true, slots::ownership_filter(table)?);
+    let (mut is_empty, owned_key_slots) = (true, slots::ownership_filter(table)?);
     let object_prefix = keys::object(bucket, "");
     let noncurrent_prefix = keys::noncurrent_of_prefix(bucket, "");
     let upload_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
@@ -667,12 +687,12 @@ fn is_bucket_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableErr
         (Space::Objects, noncurrent_prefix),
         (Space::Uploads, upload_prefix),
     ] {
-        rows::scan_prefix(table, space, &prefix, &prefix, &mut |key, _| {
-            let is_owned = |key_ownership: &slots::KeySlotMap| match space {
-                Space::Uploads => key_ownership.owns_upload_row(key),
-                _ => key_ownership.owns_object_row(key),
+        rows::scan_prefix(table, space, &prefix, &prefix, &mut |row_key, _| {
+            let is_owned = |key_slot_map: &slots::KeySlotMap| match space {
+                Space::Uploads => key_slot_map.owns_upload_row(row_key),
+                _ => key_slot_map.owns_object_row(row_key),
             };
-            is_empty &= !key_ownership.as_ref().is_none_or(is_owned);
+            is_empty &= !owned_key_slots.as_ref().is_none_or(is_owned);
             Ok(if is_empty {
                 ScanControl::Continue
             } else {

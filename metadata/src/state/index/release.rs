@@ -40,14 +40,14 @@ pub(super) fn queue_release(
             freed_count: 0,
         },
     )?;
-    free_releasable(txn, ROWS_FREED_PER_QUEUED_ITEM)
+    free_releasable_items(txn, ROWS_FREED_PER_QUEUED_ITEM)
 }
 
 /// Recomputes the release floor, and frees a batch of rows. The release floor is the log index up
 /// to which replaced data may be freed. Called after every fence and watermark command.
 pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
-    let leases = rows::load_lease_rows(txn.table)?;
-    let live_leases = leases
+    let lease_rows = rows::load_lease_rows(txn.table)?;
+    let live_leases = lease_rows
         .values()
         .filter(|lease| lease.ended_by_fence.is_none());
     // With no live lease, no gateway is reading, so everything queued so far can be freed.
@@ -59,19 +59,22 @@ pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), 
         txn.head.release_floor = release_floor;
         txn.head.save(txn.table)?;
     }
-    free_releasable(txn, ROWS_FREED_PER_WATERMARK)
+    free_releasable_items(txn, ROWS_FREED_PER_WATERMARK)
 }
 
-fn free_releasable(txn: &mut ObjectGroupTxn<'_>, mut row_budget: usize) -> Result<(), TableError> {
-    let initial_freed_below = txn.head.freed_below;
+fn free_releasable_items(
+    txn: &mut ObjectGroupTxn<'_>,
+    mut row_budget: usize,
+) -> Result<(), TableError> {
+    let initial_freed_below = txn.head.freed_below_index;
     if txn.head.release_floor < initial_freed_below {
         return Ok(());
     }
     while row_budget > 0 {
-        let Some((key, log_index, row)) = next_releasable(txn)? else {
+        let Some((key, log_index, row)) = next_releasable_item(txn)? else {
             break;
         };
-        txn.head.freed_below = log_index;
+        txn.head.freed_below_index = log_index;
         match free_item(txn, row, &mut row_budget)? {
             None => txn.table.remove(Space::ReleaseQueue, &key),
             Some(partly_freed_item) => {
@@ -80,7 +83,7 @@ fn free_releasable(txn: &mut ObjectGroupTxn<'_>, mut row_budget: usize) -> Resul
             }
         }
     }
-    if txn.head.freed_below != initial_freed_below {
+    if txn.head.freed_below_index != initial_freed_below {
         txn.head.save(txn.table)?;
     }
     Ok(())
@@ -88,11 +91,11 @@ fn free_releasable(txn: &mut ObjectGroupTxn<'_>, mut row_budget: usize) -> Resul
 
 /// Returns the row key, log index and row of the oldest queued item, if that index is at or below
 /// the release floor.
-fn next_releasable(
+fn next_releasable_item(
     txn: &ObjectGroupTxn<'_>,
 ) -> Result<Option<(Vec<u8>, u64, ReleaseQueueRow)>, TableError> {
     let mut next_item = None;
-    let start_key = txn.head.freed_below.to_be_bytes();
+    let start_key = txn.head.freed_below_index.to_be_bytes();
     txn.table
         .scan(Space::ReleaseQueue, &start_key, &mut |key, value| {
             let log_index = keys::parse_release_log_index(key).ok_or_else(|| {
@@ -108,11 +111,13 @@ fn next_releasable(
 
 /// Returns the log index of the oldest item that is still queued for release, and whether it can be
 /// freed yet.
-pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
+pub(super) fn oldest_pending_release(
+    table: &dyn Table,
+) -> Result<Option<PendingRelease>, TableError> {
     let (head, mut oldest_log_index) = (GroupHead::load(table)?, None);
     table.scan(
         Space::ReleaseQueue,
-        &head.freed_below.to_be_bytes(),
+        &head.freed_below_index.to_be_bytes(),
         &mut |key, _| {
             oldest_log_index = keys::parse_release_log_index(key);
             Ok(ScanControl::Stop)
@@ -133,24 +138,28 @@ fn free_item(
 ) -> Result<Option<ReleaseQueueRow>, TableError> {
     let ReleaseQueueRow { item, freed_count } = row;
     let resume_position = match &item {
-        ReleaseItem::Version(version) => free_version(txn, *version, freed_count, row_budget)?,
+        ReleaseItem::Version(manifest_version) => {
+            free_version(txn, *manifest_version, freed_count, row_budget)?
+        }
         ReleaseItem::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
         ReleaseItem::Parts {
-            upload,
-            part_numbers: numbers,
-        } => free_parts(txn, *upload, numbers, freed_count, row_budget)?,
-        ReleaseItem::Upload(upload) => free_upload(txn, *upload, row_budget)?,
-        ReleaseItem::Lease(lease) => free_lease_and_replies(txn, *lease, row_budget)?,
-        ReleaseItem::PlacementSlotMoves(epoch) => free_rows(
+            upload_id,
+            part_numbers,
+        } => free_parts(txn, *upload_id, part_numbers, freed_count, row_budget)?,
+        ReleaseItem::Upload(upload_id) => free_upload_parts(txn, *upload_id, row_budget)?,
+        ReleaseItem::Lease(lease_id) => free_lease_and_replies(txn, *lease_id, row_budget)?,
+        ReleaseItem::PlacementSlotMoves(epoch) => free_rows_with_prefix(
             txn,
             Space::State,
             &keys::placement_slot_moves(*epoch, None, None),
             row_budget,
         )?,
-        ReleaseItem::StalePins { start } => {
-            let next_key = pins::remove_stale(txn, start, row_budget)?;
+        ReleaseItem::StalePins { next_row_key } => {
+            let next_key = pins::remove_stale_pins(txn, next_row_key, row_budget)?;
             return Ok(next_key.map(|start| ReleaseQueueRow {
-                item: ReleaseItem::StalePins { start },
+                item: ReleaseItem::StalePins {
+                    next_row_key: start,
+                },
                 freed_count,
             }));
         }
@@ -186,9 +195,9 @@ fn free_version(
             let part_numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
             let resume_position = free_parts(txn, *upload, &part_numbers, freed_count, row_budget)?;
             if resume_position.is_none() {
-                let completed_key =
+                let completed_upload_key =
                     keys::upload(upload_tag::COMPLETED, bucket, &object_key, *upload);
-                txn.table.remove(Space::Uploads, &completed_key);
+                txn.table.remove(Space::Uploads, &completed_upload_key);
             }
             resume_position
         }
@@ -223,16 +232,16 @@ fn free_parts(
     freed_count: u32,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    for (position, &number) in part_numbers.iter().enumerate().skip(freed_count as usize) {
+    for (position, &part_number) in part_numbers.iter().enumerate().skip(freed_count as usize) {
         if *row_budget == 0 {
             return Ok(Some(position as u32));
         }
-        free_part(txn, &keys::part(upload_id, number), row_budget)?;
+        free_part(txn, &keys::part(upload_id, part_number), row_budget)?;
     }
     Ok(None)
 }
 
-fn free_upload(
+fn free_upload_parts(
     txn: &mut ObjectGroupTxn<'_>,
     upload_id: UploadId,
     row_budget: &mut usize,
@@ -252,16 +261,16 @@ fn free_upload(
 /// extents.
 fn free_part(
     txn: &mut ObjectGroupTxn<'_>,
-    key: &[u8],
+    part_row_key: &[u8],
     row_budget: &mut usize,
 ) -> Result<(), TableError> {
     let part: Option<tenfour_metadata_client::api::index::Part> =
-        rows::get(txn.table, Space::Parts, key)?;
+        rows::get(txn.table, Space::Parts, part_row_key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {
         stripes::release_extent(txn.table, extent)?;
     }
     *row_budget = row_budget.saturating_sub(1 + part.map_or(0, |part| part.extents.len()));
-    txn.table.remove(Space::Parts, key);
+    txn.table.remove(Space::Parts, part_row_key);
     Ok(())
 }
 
@@ -270,7 +279,8 @@ fn free_lease_and_replies(
     lease_id: LeaseId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let resume_position = free_rows(txn, Space::Replies, &lease_id.0.to_be_bytes(), row_budget)?;
+    let resume_position =
+        free_rows_with_prefix(txn, Space::Replies, &lease_id.0.to_be_bytes(), row_budget)?;
     if resume_position.is_none() {
         txn.table.remove(
             Space::State,
@@ -282,7 +292,7 @@ fn free_lease_and_replies(
 
 /// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `Some(0)` if more rows
 /// may remain, and `None` otherwise.
-fn free_rows(
+fn free_rows_with_prefix(
     txn: &mut ObjectGroupTxn<'_>,
     space: Space,
     prefix: &[u8],

@@ -35,7 +35,7 @@ pub(super) fn find_candidates(
     let start_key = start_after.map_or(Vec::new(), |start_after| [start_after, &[0]].concat());
     let (mut small_objects, mut row_count, mut last_key, mut has_more) =
         (Vec::new(), 0, None, false);
-    let key_ownership = slots::ownership_filter(table)?;
+    let owned_key_slots = slots::ownership_filter(table)?;
     table.scan(Space::Objects, &start_key, &mut |row_key, value| {
         has_more = row_count == limit.min(SCANNED_ROWS_MAX);
         if has_more {
@@ -44,9 +44,9 @@ pub(super) fn find_candidates(
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
         // Some rows only point to a key's null version, and hold no version themselves.
         // `parse_version` below skips them.
-        let is_owned = key_ownership
+        let is_owned = owned_key_slots
             .as_ref()
-            .is_none_or(|key_ownership| key_ownership.owns_object_row(row_key));
+            .is_none_or(|key_slot_map| key_slot_map.owns_object_row(row_key));
         if let Some((bucket, key)) = keys::parse_version(row_key).filter(|_| is_owned) {
             let VersionRow {
                 attributes,
@@ -76,13 +76,14 @@ pub(super) fn find_candidates(
     })?;
     let mut page = RepackPage {
         candidates: Vec::new(),
-        after: last_key.filter(|_| has_more),
+        next_cursor: last_key.filter(|_| has_more),
     };
-    for object in small_objects {
-        let row: Option<StripeRow> =
-            rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
-        if row.is_some_and(|row| is_poorly_packed(&object.extent, &row, object_bytes_max)) {
-            page.candidates.push(object);
+    for candidate in small_objects {
+        let stripe_row: Option<StripeRow> =
+            rows::get(table, Space::Stripes, &candidate.extent.stripe.to_bytes())?;
+        if stripe_row.is_some_and(|row| is_poorly_packed(&candidate.extent, &row, object_bytes_max))
+        {
+            page.candidates.push(candidate);
         }
     }
     Ok(page)
@@ -97,13 +98,13 @@ pub(super) fn find_candidates(
 /// higher parity overhead of a small cluster's stripes.
 fn is_poorly_packed(
     Extent { offset, bytes, .. }: &Extent,
-    row: &StripeRow,
+    stripe_row: &StripeRow,
     object_bytes_max: u32,
 ) -> bool {
-    let data_bytes = row.data_bytes as usize;
+    let data_bytes = stripe_row.data_bytes as usize;
     // Use the stripe's actual shard size if it is at least `object_bytes_max`. Repacking could not
     // make an object in such a stripe span fewer shards.
-    let shard_bytes = match row.shard_bytes() {
+    let shard_bytes = match stripe_row.shard_bytes() {
         shard_bytes if shard_bytes >= object_bytes_max as usize => shard_bytes,
         _ => Shape::FULL.shard_bytes(data_bytes),
     };
@@ -112,7 +113,7 @@ fn is_poorly_packed(
         shard_index_at(offset + bytes.max(&1) - 1) - shard_index_at(*offset) + 1;
     let stripe_disk_bytes = Shape::FULL.disk_bytes(data_bytes) as u64;
     let object_disk_bytes =
-        stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
+        stripe_disk_bytes * u64::from(*bytes) / u64::from(stripe_row.live_bytes.max(1));
     spanned_shard_count > SHARDS_PER_OBJECT_MAX
         || object_disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + SPACE_ALLOWANCE_BYTES
 }
@@ -121,16 +122,16 @@ fn is_poorly_packed(
 pub(super) fn switch_to_repacked_extents(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     bucket_and_key: (BucketId, &ObjectKey),
     version_ref: VersionRef,
     (old_extents, new_extents): (&[Extent], &[Extent]),
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    let is_unchanged = |version_ref: &FoundVersion| matches!(&version_ref.row.manifest.body, Body::Extents(extents) if extents == old_extents);
+    let is_unchanged = |candidate: &FoundVersion| matches!(&candidate.row.manifest.body, Body::Extents(extents) if extents == old_extents);
     let Some(found_version) =
-        versions::find(txn.table, bucket_and_key, Some(version_ref))?.filter(is_unchanged)
+        versions::find_version(txn.table, bucket_and_key, Some(version_ref))?.filter(is_unchanged)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -141,7 +142,7 @@ pub(super) fn switch_to_repacked_extents(
     let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
-        lease,
+        lease_row,
         row.manifest.size,
         new_extents,
         stripes

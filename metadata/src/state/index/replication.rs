@@ -49,10 +49,12 @@ pub(super) fn apply_queue_change(
             change,
         } => return change_task(txn, (bucket, key), *version, change),
         QueueChange::Scan { .. } | QueueChange::Discard
-            if sender_config_version != txn.head.config =>
+            if sender_config_version != txn.head.config_version =>
         {
-            let current = txn.head.config;
-            return Ok(Err(IndexRejection::StaleConfig { current }));
+            let current_config_version = txn.head.config_version;
+            return Ok(Err(IndexRejection::StaleConfig {
+                current: current_config_version,
+            }));
         }
         QueueChange::Scan { scan, now_ms } => {
             enqueue_existing_versions_batch(txn, bucket, scan, *now_ms)?;
@@ -75,11 +77,11 @@ fn change_task(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let found_version =
-        versions::find(txn.table, bucket_and_key, Some(VersionRef::Id(version_id)))?;
+        versions::find_version(txn.table, bucket_and_key, Some(VersionRef::Id(version_id)))?;
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = found_version.filter(|found_version| is_replication_source(&found_version.row.manifest))
+    }) = found_version.filter(|found| is_replication_source(&found.row.manifest))
     else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
@@ -87,7 +89,7 @@ fn change_task(
         bucket_and_key.0,
         TaskId::new(bucket_and_key.0, bucket_and_key.1.as_str(), version_id),
     );
-    let pending_task = queue::get(txn.table, TaskState::Pending, task_id)?;
+    let pending_task = queue::load_task(txn.table, TaskState::Pending, task_id)?;
     let is_pending_at_revision = |revision: &u64| {
         pending_task
             .as_ref()
@@ -96,28 +98,28 @@ fn change_task(
     let new_status = match change {
         TaskChange::Claim {
             revision,
-            expected,
+            expected_attempt,
             attempt,
         } => {
             let is_current_revision = revision.as_ref().is_none_or(is_pending_at_revision);
             // Also accept a retry of a claim that has already succeeded.
             let can_claim = |task: &Task| {
-                (is_current_revision && task.attempt == *expected)
+                (is_current_revision && task.attempt == *expected_attempt)
                     || task.attempt.as_ref() == Some(attempt)
             };
             let Some(mut task) = pending_task.filter(can_claim) else {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             };
             task.attempt = Some(attempt.clone());
-            queue::update_pending(txn.table, bucket, &task)?;
+            queue::update_pending_task(txn.table, bucket, &task)?;
             return Ok(Ok(IndexSuccess::Done));
         }
         TaskChange::Complete {
             revision,
-            destination_version_id: replica_id,
+            destination_version_id,
             now_ms,
         } => {
-            queue::set_destination_version_id(txn.table, task_id, replica_id.as_ref())?;
+            queue::set_destination_version_id(txn.table, task_id, destination_version_id.as_ref())?;
             if is_pending_at_revision(revision) {
                 queue::take_task(txn.table, task_id)?;
                 ReplicationStatus::Completed
@@ -140,7 +142,7 @@ fn change_task(
             ReplicationStatus::Failed
         }
         TaskChange::Retry => {
-            let Some(task) = queue::get(txn.table, TaskState::Failed, task_id)? else {
+            let Some(task) = queue::load_task(txn.table, TaskState::Failed, task_id)? else {
                 return Ok(Ok(IndexSuccess::Done));
             };
             enqueue_version(txn, bucket_and_key, &mut row, task.pending_since_ms)?;
@@ -186,11 +188,11 @@ fn enqueue_existing_versions_batch(
         delimiter: None,
         after: cursor
             .take()
-            .map(|(key, id)| (key, Some(VersionRef::Id(id)))),
+            .map(|(key, version_id)| (key, Some(VersionRef::Id(version_id)))),
         limit: VERSIONS_PER_COMMAND_MAX as u32,
         with_tags: true,
     };
-    let page = list_versions::list(txn.table, &request)?;
+    let page = list_versions::list_versions_page(txn.table, &request)?;
     for entry in page.entries {
         let VersionListEntry::Version(entry) = entry else {
             continue;
@@ -207,7 +209,7 @@ fn enqueue_existing_versions_batch(
             && let Some(FoundVersion {
                 mut row,
                 is_current,
-            }) = versions::find(txn.table, (bucket, &key), version_ref)?
+            }) = versions::find_version(txn.table, (bucket, &key), version_ref)?
             && (scan.includes_replicas || !is_replica(&row.manifest))
         {
             enqueue_version(txn, (bucket, &key), &mut row, now_ms)?;
@@ -217,7 +219,7 @@ fn enqueue_existing_versions_batch(
     }
     queue::update_backlog(txn.table, bucket, |backlog| {
         backlog.scan_id = scan.id;
-        backlog.scan_cursor = cursor.filter(|_| page.is_truncated);
+        backlog.scan_cursor = cursor.filter(|_| page.has_more);
     })
 }
 
@@ -245,13 +247,13 @@ fn cancel_task(
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = versions::find(txn.table, bucket_and_key, Some(VersionRef::Id(version_id)))?
+    }) = versions::find_version(txn.table, bucket_and_key, Some(VersionRef::Id(version_id)))?
     else {
         return Ok(());
     };
     // If the destination already has a copy, mark the version as completed. Otherwise it could be
     // sent again under a later replication configuration, which would create a duplicate.
-    if queue::destination_version_id(txn.table, task_id)?.is_some() {
+    if queue::load_destination_version_id(txn.table, task_id)?.is_some() {
         ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
     } else {
         ReplicationStatus::remove_from(&mut row.manifest.headers);

@@ -32,10 +32,10 @@ pub(super) fn on_attributes_changed(
     // A version that was received by replication is queued only if this bucket also replicates to a
     // destination, as it may after a failover. A nonzero `scan_id` identifies such a bucket,
     // because every replication configuration starts a scan of the existing versions.
-    let is_replicated = is_replication_source(&row.manifest)
+    let needs_replication = is_replication_source(&row.manifest)
         || (is_replica(&row.manifest)
             && queue::load_backlog(txn.table, bucket_and_key.0)?.scan_id != 0);
-    if !is_replicated {
+    if !needs_replication {
         return Ok(());
     }
     let now_ms = change_time_ms(txn, row)?;

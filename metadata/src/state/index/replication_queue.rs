@@ -12,7 +12,8 @@ use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::replication::{
-    BACKLOGS_MAX, BacklogView, ReplicationBacklog, Task, TaskPage, TaskState, TaskTotals, TaskView,
+    BACKLOGS_MAX, BacklogView, ReplicationBacklog, Task, TaskPage, TaskState, TaskTotals,
+    TaskWithDestinationIds,
 };
 use tenfour_types::{BucketId, ObjectKey, VersionId};
 
@@ -88,9 +89,9 @@ impl<'a> TaskId<'a> {
         row_key
     }
 
-    fn age_index_row_key(self, since_ms: u64) -> Vec<u8> {
+    fn age_index_row_key(self, pending_since_ms: u64) -> Vec<u8> {
         let mut prefix = RowKind::ByAge.bucket_prefix(self.bucket);
-        prefix.extend(since_ms.to_be_bytes());
+        prefix.extend(pending_since_ms.to_be_bytes());
         self.append_to_prefix(prefix)
     }
 
@@ -107,7 +108,7 @@ impl<'a> TaskId<'a> {
     }
 }
 
-pub(super) fn get(
+pub(super) fn load_task(
     table: &dyn Table,
     state: TaskState,
     task_id: TaskId<'_>,
@@ -129,14 +130,14 @@ pub(super) fn insert_task(
         rows::put(table, Space::State, age_row_key, &task.key)?;
     }
     update_backlog(table, bucket, |backlog| {
-        let task_count = task_count_mut(backlog, state);
-        task_count.version_count += 1;
-        task_count.bytes = task_count.bytes.saturating_add(task.size);
+        let task_totals = task_totals_mut(backlog, state);
+        task_totals.version_count += 1;
+        task_totals.bytes = task_totals.bytes.saturating_add(task.size);
     })
 }
 
 /// Overwrites a pending task, whose `pending_since_ms` and `size` must be unchanged.
-pub(super) fn update_pending(
+pub(super) fn update_pending_task(
     table: &mut dyn TableMut,
     bucket: BucketId,
     task: &Task,
@@ -151,7 +152,7 @@ pub(super) fn take_task(
     task_id: TaskId<'_>,
 ) -> Result<Option<Task>, TableError> {
     for state in [TaskState::Pending, TaskState::Failed] {
-        let Some(task) = get(table, state, task_id)? else {
+        let Some(task) = load_task(table, state, task_id)? else {
             continue;
         };
         table.remove(Space::State, &task_id.row_key(state.into()));
@@ -162,23 +163,23 @@ pub(super) fn take_task(
             );
         }
         update_backlog(table, task_id.bucket, |backlog| {
-            let task_count = task_count_mut(backlog, state);
-            task_count.version_count = task_count.version_count.saturating_sub(1);
-            task_count.bytes = task_count.bytes.saturating_sub(task.size);
+            let task_totals = task_totals_mut(backlog, state);
+            task_totals.version_count = task_totals.version_count.saturating_sub(1);
+            task_totals.bytes = task_totals.bytes.saturating_sub(task.size);
         })?;
         return Ok(Some(task));
     }
     Ok(None)
 }
 
-fn task_count_mut(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskTotals {
+fn task_totals_mut(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut TaskTotals {
     match state {
         TaskState::Pending => &mut backlog.pending,
         TaskState::Failed => &mut backlog.failed,
     }
 }
 
-pub(super) fn destination_version_id(
+pub(super) fn load_destination_version_id(
     table: &dyn Table,
     task_id: TaskId<'_>,
 ) -> Result<Option<String>, TableError> {
@@ -199,7 +200,7 @@ pub(super) fn set_destination_version_id(
         Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
         // Remove the row only if it exists. A version that keeps its id at the destination has no
         // such row, and removing it anyway would leave a tombstone in the LSM tree.
-        None if destination_version_id(table, task_id)?.is_some() => {
+        None if load_destination_version_id(table, task_id)?.is_some() => {
             table.remove(Space::State, &row_key);
         }
         None => {}
@@ -235,14 +236,14 @@ pub(super) fn remove_backlog(table: &mut dyn TableMut, bucket: BucketId) {
     table.remove(Space::State, &RowKind::Backlog.bucket_prefix(bucket));
 }
 
-/// Returns up to `limit` (key, value) pairs whose keys start with `prefix` and sort after `after`.
+/// Returns up to `limit` (key, value) pairs whose keys start with `prefix` and sort after `start_after`.
 fn rows_after<T: DeserializeOwned>(
     table: &dyn Table,
     prefix: &[u8],
-    after: Option<&[u8]>,
+    start_after: Option<&[u8]>,
     limit: usize,
 ) -> Result<Vec<(Vec<u8>, T)>, TableError> {
-    let start_key = after.map(|row_key| [row_key, &[0]].concat());
+    let start_key = start_after.map(|row_key| [row_key, &[0]].concat());
     let start_key = start_key.as_deref().unwrap_or_default().max(prefix);
     let mut found_rows = Vec::new();
     rows::scan_prefix(
@@ -278,12 +279,12 @@ pub(super) fn first_tasks(
 
 pub(super) fn list_backlogs(
     table: &dyn Table,
-    after: Option<BucketId>,
+    after_bucket_id: Option<BucketId>,
 ) -> Result<Vec<BacklogView>, TableError> {
     let prefix = [tag::REPLICATION, RowKind::Backlog as u8];
-    let after = after.map(|bucket| RowKind::Backlog.bucket_prefix(bucket));
+    let start_after = after_bucket_id.map(|bucket| RowKind::Backlog.bucket_prefix(bucket));
     let backlogs: Vec<(_, ReplicationBacklog)> =
-        rows_after(table, &prefix, after.as_deref(), BACKLOGS_MAX)?;
+        rows_after(table, &prefix, start_after.as_deref(), BACKLOGS_MAX)?;
     let mut backlog_views = Vec::new();
     for (row_key, backlog) in backlogs {
         let bucket = BucketId(read_u64_at(&row_key, prefix.len())?);
@@ -317,20 +318,20 @@ pub(super) fn list_tasks(
     table: &dyn Table,
     bucket: BucketId,
     state: TaskState,
-    after: Option<&[u8]>,
+    start_after: Option<&[u8]>,
 ) -> Result<TaskPage, TableError> {
     let mut listed_tasks = match state {
-        TaskState::Pending => pending_tasks(table, bucket, after)?,
+        TaskState::Pending => list_pending_tasks(table, bucket, start_after)?,
         TaskState::Failed => {
             let prefix = RowKind::Failed.bucket_prefix(bucket);
-            rows_after(table, &prefix, after, PAGE_TASKS_MAX)?
+            rows_after(table, &prefix, start_after, PAGE_TASKS_MAX)?
         }
     };
     let next_cursor = listed_tasks
         .get(PAGE_TASKS_MAX - 1)
         .map(|(cursor, _)| cursor.clone());
-    if let Some(key_ownership) = slots::ownership_filter(table)? {
-        listed_tasks.retain(|(_, task)| key_ownership.owns_key(bucket, task.key.as_str()));
+    if let Some(owned_key_slots) = slots::ownership_filter(table)? {
+        listed_tasks.retain(|(_, task)| owned_key_slots.owns_key(bucket, task.key.as_str()));
     }
     let mut tasks = Vec::new();
     for (_, task) in listed_tasks {
@@ -339,16 +340,13 @@ pub(super) fn list_tasks(
         let newer_destination_id_row = rows_after::<String>(table, &prefix, None, 1)?
             .pop()
             .filter(|(row_key, _)| *row_key < task_id.destination_version_id_row_key());
-        tasks.push(TaskView {
-            destination_version_id: destination_version_id(table, task_id)?,
+        tasks.push(TaskWithDestinationIds {
+            destination_version_id: load_destination_version_id(table, task_id)?,
             newer_destination_version_id: newer_destination_id_row.map(|(_, id)| id),
             task,
         });
     }
-    Ok(TaskPage {
-        tasks,
-        next: next_cursor,
-    })
+    Ok(TaskPage { tasks, next_cursor })
 }
 
 /// Returns a page of pending tasks, each with its pagination cursor, which is a row key of the age
@@ -358,22 +356,22 @@ pub(super) fn list_tasks(
 /// version ids orders them by arrival. An entry of the age index is therefore used only to select
 /// an object key. The page then gets that key's oldest pending version that it does not contain
 /// yet.
-fn pending_tasks(
+fn list_pending_tasks(
     table: &dyn Table,
     bucket: BucketId,
-    after: Option<&[u8]>,
+    start_after: Option<&[u8]>,
 ) -> Result<Vec<(Vec<u8>, Task)>, TableError> {
     let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
-    let (mut tasks, mut last_row_keys) = (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
-    for (cursor, key) in rows_after::<ObjectKey>(table, &age_prefix, after, PAGE_TASKS_MAX)? {
+    let (mut tasks, mut last_task_row_keys) = (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
+    for (cursor, key) in rows_after::<ObjectKey>(table, &age_prefix, start_after, PAGE_TASKS_MAX)? {
         let prefix = RowKind::Pending.object_prefix(bucket, key.as_str());
-        let last_row_key = last_row_keys.get(&key).map(Vec::as_slice);
-        let Some((row_key, task)) = rows_after(table, &prefix, last_row_key, 1)?.pop() else {
+        let last_task_row_key = last_task_row_keys.get(&key).map(Vec::as_slice);
+        let Some((row_key, task)) = rows_after(table, &prefix, last_task_row_key, 1)?.pop() else {
             return Err(TableError::Corrupt(
                 "the replication queue's age index refers to a missing task".into(),
             ));
         };
-        last_row_keys.insert(key, row_key);
+        last_task_row_keys.insert(key, row_key);
         tasks.push((cursor, task));
     }
     Ok(tasks)

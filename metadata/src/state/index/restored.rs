@@ -21,12 +21,15 @@ pub fn replace_overrides(
         overrides,
         ..row.clone()
     };
-    secondary_index::update(table, Some(row), Some(&new_row))?;
+    secondary_index::update_stripe_index(table, Some(row), Some(&new_row))?;
     rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), &new_row)
 }
 
 /// Whether a stripe without a row was abandoned or freed before the backup. If so, it is garbage,
 /// and not data that was written after the backup.
-pub fn is_garbage(table: &dyn Table, stripe_id: StripeId) -> Result<bool, TableError> {
+pub fn was_garbage_before_backup(
+    table: &dyn Table,
+    stripe_id: StripeId,
+) -> Result<bool, TableError> {
     Ok(state_without_row(&rows::load_lease_rows(table)?, stripe_id) == StripeState::Garbage)
 }

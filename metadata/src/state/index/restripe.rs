@@ -16,31 +16,39 @@ use tenfour_types::{Body, BucketId, CommandId, ObjectKey, VersionRef};
 pub(super) fn switch_to_restriped_copy(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     bucket_and_key: (BucketId, &ObjectKey),
     version_ref: VersionRef,
-    copy: &RestripedCopy,
+    restriped_copy: &RestripedCopy,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     // `manifest.version` is the id of the command that stored the data. If it is unchanged, so are
     // the data and its encryption key, even if the data has since moved to other stripes.
     let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
-        row.manifest.version == copy.source && !row.attributes.is_marker
+        row.manifest.version == restriped_copy.source_manifest_version && !row.attributes.is_marker
     };
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = versions::find(txn.table, bucket_and_key, Some(version_ref))?.filter(is_source_of_copy)
+    }) = versions::find_version(txn.table, bucket_and_key, Some(version_ref))?
+        .filter(is_source_of_copy)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
     let validate_copy = |txn: &ObjectGroupTxn<'_>, size| {
-        stripes::validate_stripes(txn, command_id, lease, size, &copy.extents, &copy.stripes)
+        stripes::validate_stripes(
+            txn,
+            command_id,
+            lease_row,
+            size,
+            &restriped_copy.extents,
+            &restriped_copy.stripes,
+        )
     };
-    let old_extents = match (&mut row.manifest.body, copy.part) {
+    let old_extents = match (&mut row.manifest.body, restriped_copy.part_number) {
         (Body::Extents(extents), None) => {
             reject!(validate_copy(txn, row.manifest.size)?).write(txn.table)?;
-            let old_extents = std::mem::replace(extents, copy.extents.clone());
+            let old_extents = std::mem::replace(extents, restriped_copy.extents.clone());
             row.put(txn.table, row.row_key(bucket_and_key, is_current))?;
             old_extents
         }
@@ -52,7 +60,7 @@ pub(super) fn switch_to_restriped_copy(
             };
             reject!(validate_copy(txn, part_ref.bytes)?).write(txn.table)?;
             let mut part = load_part_row(txn.table, *upload, part_ref)?;
-            let old_extents = std::mem::replace(&mut part.extents, copy.extents.clone());
+            let old_extents = std::mem::replace(&mut part.extents, restriped_copy.extents.clone());
             rows::put(
                 txn.table,
                 Space::Parts,

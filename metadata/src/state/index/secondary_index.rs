@@ -65,9 +65,14 @@ fn update_overridden_flag(
     let [old_row, new_row] =
         [old_row, new_row].map(|row| row.filter(|row| !row.overrides.is_empty()));
     match (old_row, new_row) {
-        (_, Some(row)) => rows::put(table, Space::State, keys::overridden(row.id), &()),
+        (_, Some(row)) => rows::put(
+            table,
+            Space::State,
+            keys::stripe_with_overrides(row.id),
+            &(),
+        ),
         (Some(row), None) => {
-            table.remove(Space::State, &keys::overridden(row.id));
+            table.remove(Space::State, &keys::stripe_with_overrides(row.id));
             Ok(())
         }
         (None, None) => Ok(()),
@@ -75,7 +80,7 @@ fn update_overridden_flag(
 }
 
 /// Updates the index for a stripe row that is about to be inserted, changed or removed.
-pub(super) fn update(
+pub(super) fn update_stripe_index(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
@@ -95,7 +100,7 @@ pub(super) fn update(
     {
         table.remove(
             Space::State,
-            &keys::stripe_index(*selector, Some(stripe_id)),
+            &keys::stripe_index_entry(*selector, Some(stripe_id)),
         );
     }
     for selector in new_selectors
@@ -105,7 +110,7 @@ pub(super) fn update(
         rows::put(
             table,
             Space::State,
-            keys::stripe_index(*selector, Some(stripe_id)),
+            keys::stripe_index_entry(*selector, Some(stripe_id)),
             &(),
         )?;
     }
@@ -114,14 +119,17 @@ pub(super) fn update(
 
 /// Adds the next batch of existing stripe rows to the index, for tables that were created before
 /// the index existed.
-pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+pub(super) fn backfill_next_batch(
+    txn: &mut ObjectGroupTxn<'_>,
+    limit: u32,
+) -> Result<IndexReply, TableError> {
     let last_indexed_id = match backfill_progress(txn.table)? {
         Some(None) => return Ok(Ok(IndexSuccess::Done)),
-        Some(last_indexed) => last_indexed,
+        Some(last_indexed_id) => last_indexed_id,
         None => None,
     };
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let stripe_rows = rows::stripes(txn.table, last_indexed_id, limit as u32)?;
+    let stripe_rows = rows::list_stripes(txn.table, last_indexed_id, limit as u32)?;
     let new_last_indexed_id = stripe_rows
         .last()
         .map(|row| row.id)
@@ -133,7 +141,7 @@ pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<Index
         &new_last_indexed_id,
     )?;
     for row in &stripe_rows {
-        update(txn.table, None, Some(row))?;
+        update_stripe_index(txn.table, None, Some(row))?;
     }
     Ok(Ok(IndexSuccess::Done))
 }
@@ -152,9 +160,9 @@ pub(super) fn rows_matching(
         items: mut matching_entries,
         up_to: page_end_id,
     } = scan_index_page(table, selectors, (start_after, None), limit)?;
-    matching_entries.dedup_by_key(|(stripe, _)| *stripe);
-    let load_row = |(stripe, _): (StripeId, StripeSelector)| {
-        rows::get(table, Space::Stripes, &stripe.to_bytes())
+    matching_entries.dedup_by_key(|(stripe_id, _)| *stripe_id);
+    let load_row = |(stripe_id, _): (StripeId, StripeSelector)| {
+        rows::get(table, Space::Stripes, &stripe_id.to_bytes())
     };
     let matching_rows: Result<_, TableError> = matching_entries
         .into_iter()
@@ -169,7 +177,7 @@ pub(super) fn rows_matching(
 
 /// Returns the ids of the stripes in the given placement groups, without reading the stripe rows.
 /// Returns `None` while the index is incomplete.
-pub(super) fn stripe_ids_of_groups(
+pub(super) fn stripes_in_placement_groups(
     table: &dyn Table,
     placement_group_ids: &[PlacementGroupId],
     stripe_id_range: (Option<StripeId>, Option<StripeId>),
@@ -187,8 +195,8 @@ pub(super) fn stripe_ids_of_groups(
         items: entries,
         up_to: page_end_id,
     } = scan_index_page(table, &selectors, stripe_id_range, limit)?;
-    let to_group_entry = |(stripe, selector)| match selector {
-        StripeSelector::Group(group) => Some((stripe, group)),
+    let to_group_entry = |(stripe_id, selector)| match selector {
+        StripeSelector::Group(placement_group_id) => Some((stripe_id, placement_group_id)),
         StripeSelector::OverridesOfSlot(..) | StripeSelector::OverridesToDisk(_) => None,
     };
     Ok(Some(StripePage {
@@ -222,10 +230,11 @@ fn scan_index_page(
         }
         page.items.sort_unstable();
         if page.items.len() > limit
-            && let Some((last_stripe, _)) = page.items.get(limit - 1).copied()
+            && let Some((last_stripe_id, _)) = page.items.get(limit - 1).copied()
         {
-            page.items.retain(|(stripe, _)| *stripe <= last_stripe);
-            page.up_to = Some(last_stripe);
+            page.items
+                .retain(|(stripe_id, _)| *stripe_id <= last_stripe_id);
+            page.up_to = Some(last_stripe_id);
         }
         return Ok(page);
     }
@@ -243,13 +252,13 @@ fn scan_selectors(
     let (mut entries, mut cutoff_id, mut selector_index): (Vec<(StripeId, StripeSelector)>, _, _) =
         (Vec::new(), None, 0);
     while let Some(selector) = selectors.get(selector_index).copied() {
-        let mut start_key = keys::stripe_index(selector, start_after);
+        let mut start_key = keys::stripe_index_entry(selector, start_after);
         if start_after.is_some() {
             start_key.push(0);
         }
         let (mut entry_count, mut next_selector_index) = (0, selectors.len());
         table.scan(Space::State, &start_key, &mut |key, _| {
-            let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else {
+            let Some((entry_selector, stripe_id)) = keys::parse_stripe_index_entry(key) else {
                 return Ok(ScanControl::Stop);
             };
             if entry_selector != selector {
@@ -264,22 +273,23 @@ fn scan_selectors(
             next_selector_index = selector_index + 1;
             if cutoff_id
                 .or(end_id)
-                .is_some_and(|last_allowed_id| stripe > last_allowed_id)
+                .is_some_and(|last_allowed_id| stripe_id > last_allowed_id)
             {
                 return Ok(ScanControl::Stop);
             }
             if entry_count == per_selector_limit {
-                cutoff_id = entries.last().map(|(stripe, _)| *stripe);
+                cutoff_id = entries.last().map(|(stripe_id, _)| *stripe_id);
                 return Ok(ScanControl::Stop);
             }
-            entries.push((stripe, selector));
+            entries.push((stripe_id, selector));
             entry_count += 1;
             Ok(ScanControl::Continue)
         })?;
         selector_index = next_selector_index;
     }
-    entries
-        .retain(|(stripe, _)| cutoff_id.is_none_or(|last_allowed_id| *stripe <= last_allowed_id));
+    entries.retain(|(stripe_id, _)| {
+        cutoff_id.is_none_or(|last_allowed_id| *stripe_id <= last_allowed_id)
+    });
     Ok(StripePage {
         items: entries,
         up_to: cutoff_id,
@@ -293,13 +303,13 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
     let Some(last_indexed_id) = backfill_progress(table)? else {
         return Ok(true);
     };
-    let (mut expected, mut actual) = (Vec::new(), Vec::new());
+    let (mut expected_keys, mut actual_keys) = (Vec::new(), Vec::new());
     table.scan(Space::Stripes, &[], &mut |_, value| {
         let row: StripeRow = rows::decode(value)?;
-        expected.extend(
+        expected_keys.extend(
             selectors_of(&row)
                 .into_iter()
-                .map(|selector| keys::stripe_index(selector, Some(row.id))),
+                .map(|selector| keys::stripe_index_entry(selector, Some(row.id))),
         );
         Ok(ScanControl::Continue)
     })?;
@@ -309,14 +319,14 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         &[tag::STRIPE_INDEX],
         &[tag::STRIPE_INDEX],
         &mut |key, _| {
-            actual.push(key.to_vec());
+            actual_keys.push(key.to_vec());
             Ok(ScanControl::Continue)
         },
     )?;
-    expected.sort_unstable();
+    expected_keys.sort_unstable();
     Ok(if last_indexed_id.is_none() {
-        actual == expected
+        actual_keys == expected_keys
     } else {
-        actual.iter().all(|key| expected.contains(key))
+        actual_keys.iter().all(|key| expected_keys.contains(key))
     })
 }

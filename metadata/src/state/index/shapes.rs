@@ -35,7 +35,7 @@ impl ShapeCounter {
     /// Counts up to `limit` more rows.
     fn count_more_rows(mut self, table: &dyn Table, limit: u32) -> Result<Self, TableError> {
         if !self.is_complete {
-            let stripe_rows = rows::stripes(table, self.last_counted_id, limit)?;
+            let stripe_rows = rows::list_stripes(table, self.last_counted_id, limit)?;
             for row in &stripe_rows {
                 *self.counts.get_mut(row.shape()) += 1;
                 self.last_counted_id = Some(row.id);
@@ -73,7 +73,9 @@ pub(super) fn adjust_shape_count(
 }
 
 /// Returns the counts, or `None` if too many rows have not been counted yet.
-pub(super) fn complete_counts(table: &dyn Table) -> Result<Option<ShapeCounts>, TableError> {
+pub(super) fn shape_counts_if_complete(
+    table: &dyn Table,
+) -> Result<Option<ShapeCounts>, TableError> {
     let counter = ShapeCounter::load(table)?.count_more_rows(table, ROWS_COUNTED_PER_QUERY_MAX)?;
     Ok(counter.is_complete.then_some(counter.counts))
 }

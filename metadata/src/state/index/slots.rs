@@ -34,7 +34,7 @@ impl KeySlotMap {
             own_group_id,
             slot_owners: slot_owners
                 .iter()
-                .flat_map(|group| group.0.to_be_bytes())
+                .flat_map(|group_id| group_id.0.to_be_bytes())
                 .collect(),
         }
     }
@@ -77,7 +77,7 @@ pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<KeySlotMap>, 
     {
         return Ok(None);
     }
-    KeySlotMap::load(table, rows::GroupHead::load(table)?.group)
+    KeySlotMap::load(table, rows::GroupHead::load(table)?.group_id)
 }
 
 /// Returns the config version of the last split that this group knows of; 0 before the first split.
@@ -92,11 +92,12 @@ pub(super) fn may_hold_stripes_of(
     own_group_id: MetaGroupId,
     origin_group_id: MetaGroupId,
 ) -> Result<bool, TableError> {
-    Ok(origin_group_id == own_group_id || ancestor_groups(table)?.contains(&origin_group_id))
+    Ok(origin_group_id == own_group_id
+        || load_ancestor_group_ids(table)?.contains(&origin_group_id))
 }
 
 /// Returns the metadata groups from which this one was split, directly or indirectly.
-pub(super) fn ancestor_groups(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
+pub(super) fn load_ancestor_group_ids(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::ANCESTOR_GROUPS))?.unwrap_or_default())
 }
 

@@ -45,7 +45,7 @@ pub(super) fn start(
     child_id: MetaGroupId,
     leaving_key_slots: &[u16],
 ) -> Result<(), TableError> {
-    if parent_id != txn.head.group {
+    if parent_id != txn.head.group_id {
         return Ok(());
     }
     let leaving_keys = LeavingKeys {
@@ -58,7 +58,7 @@ pub(super) fn start(
         keys::state(tag::LEAVING_KEYS),
         &leaving_keys,
     )?;
-    leaving::start(txn.table)
+    leaving::start_backfill(txn.table)
 }
 
 /// Discards the pending split and its usage counts.
@@ -66,7 +66,7 @@ pub(super) fn cancel_pending_split(
     txn: &mut ObjectGroupTxn<'_>,
     parent_id: MetaGroupId,
 ) -> Result<(), TableError> {
-    if parent_id != txn.head.group {
+    if parent_id != txn.head.group_id {
         return Ok(());
     }
     txn.table
@@ -81,41 +81,41 @@ pub(super) fn apply_split(
     child_id: MetaGroupId,
     slot_owners: &[MetaGroupId],
     split_version: ConfigVersion,
-    always_divides_shares: bool,
+    always_divides_quota_shares: bool,
 ) -> Result<(), TableError> {
-    let own_group_id = txn.head.group;
-    let (old_slots, new_slots) = (
+    let own_group_id = txn.head.group_id;
+    let (old_slot_map, new_slot_map) = (
         KeySlotMap::load(txn.table, own_group_id)?,
         KeySlotMap::new(own_group_id, slot_owners),
     );
     let was_owned = |slot| {
-        old_slots
+        old_slot_map
             .as_ref()
-            .is_none_or(|old_slots| old_slots.owns_slot(slot))
+            .is_none_or(|slot_map| slot_map.owns_slot(slot))
     };
     let changed_slots: Vec<u16> = (0..KEY_SLOTS)
-        .filter(|slot| was_owned(*slot) != new_slots.owns_slot(*slot))
+        .filter(|slot| was_owned(*slot) != new_slot_map.owns_slot(*slot))
         .collect();
-    new_slots.save(txn.table);
+    new_slot_map.save(txn.table);
     rows::put(
         txn.table,
         Space::State,
         keys::state(tag::LAST_SPLIT_VERSION),
         &split_version,
     )?;
-    txn.head.config = txn.head.config.max(split_version);
+    txn.head.config_version = txn.head.config_version.max(split_version);
     if changed_slots.is_empty() {
         return Ok(());
     }
     let is_leaving_usage_known = LeavingKeys::load(txn.table)?.is_some_and(|leaving_keys| {
         leaving_keys.child == child_id && leaving_keys.key_slots == changed_slots
-    }) && super::usage::is_usage_counted(txn.table)?
-        && leaving::is_counted(txn.table)?;
+    }) && super::usage::is_usage_backfill_complete(txn.table)?
+        && leaving::is_backfill_complete(txn.table)?;
     if is_leaving_usage_known {
         leaving::split_usage(txn.table)?;
     } else {
         leaving::restart_usage_backfill(txn.table)?;
-        if always_divides_shares {
+        if always_divides_quota_shares {
             // All usage counts are zero now, so the parent and the child each get half of the
             // parent's share of every bucket quota.
             leaving::split_usage(txn.table)?;
@@ -144,25 +144,25 @@ pub fn convert_to_child_tables(
     child_id: MetaGroupId,
 ) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
-    if head.group == child_id {
+    if head.group_id == child_id {
         return Ok(());
     }
-    let mut ancestors = slots::ancestor_groups(table)?;
-    ancestors.push(head.group);
+    let mut ancestor_group_ids = slots::load_ancestor_group_ids(table)?;
+    ancestor_group_ids.push(head.group_id);
     rows::put(
         table,
         Space::State,
         keys::state(tag::ANCESTOR_GROUPS),
-        &ancestors,
+        &ancestor_group_ids,
     )?;
     GroupHead {
-        group: child_id,
+        group_id: child_id,
         ..head
     }
     .save(table)?;
     leaving::adopt_child_usage(table)?;
     // Drop the child's copy of the pending event notifications, because the parent delivers them.
-    super::events::clear(table)
+    super::events::clear_pending_events(table)
 }
 
 /// Returns the log index at which `child_id` was split from this group, or `None` if there was no such
@@ -179,12 +179,12 @@ pub fn may_hold_stripes_of(
     table: &dyn Table,
     origin_group_id: MetaGroupId,
 ) -> Result<bool, TableError> {
-    slots::may_hold_stripes_of(table, GroupHead::load(table)?.group, origin_group_id)
+    slots::may_hold_stripes_of(table, GroupHead::load(table)?.group_id, origin_group_id)
 }
 
 /// Returns the group that these tables belong to.
 pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
-    Ok(GroupHead::load(table)?.group)
+    Ok(GroupHead::load(table)?.group_id)
 }
 
 /// Whether the usage of the keys that will leave for `child_id` has been fully counted.
@@ -194,7 +194,7 @@ pub fn is_leaving_usage_counted(
 ) -> Result<bool, TableError> {
     let is_for_child =
         LeavingKeys::load(table)?.is_some_and(|leaving_keys| leaving_keys.child == child_id);
-    Ok(is_for_child && leaving::is_counted(table)?)
+    Ok(is_for_child && leaving::is_backfill_complete(table)?)
 }
 
 /// Whether the group has applied the split at config version `split_version` and removed all rows
@@ -215,16 +215,16 @@ pub(super) fn trim_next_batch(
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let progress: Option<TrimProgress> =
         rows::get(txn.table, Space::State, &keys::state(tag::TRIM_PROGRESS))?;
-    let key_ownership = slots::ownership_filter(txn.table)?;
-    let (Some(progress), Some(key_ownership)) = (progress, key_ownership) else {
+    let owned_key_slots = slots::ownership_filter(txn.table)?;
+    let (Some(progress), Some(owned_key_slots)) = (progress, owned_key_slots) else {
         return Ok(Ok(IndexSuccess::Done));
     };
     let next_progress = match progress {
         TrimProgress::Versions(start_after) => {
-            trim_versions(txn, &key_ownership, &start_after, limit)?
+            trim_versions(txn, &owned_key_slots, &start_after, limit)?
         }
         TrimProgress::Uploads(start_after) => {
-            trim_uploads(txn, &key_ownership, &start_after, limit)?
+            trim_uploads(txn, &owned_key_slots, &start_after, limit)?
         }
     };
     match next_progress {
@@ -277,7 +277,7 @@ fn scan_unowned_rows(
 
 fn trim_versions(
     txn: &mut ObjectGroupTxn<'_>,
-    key_ownership: &KeySlotMap,
+    owned_key_slots: &KeySlotMap,
     start_after: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
@@ -286,7 +286,7 @@ fn trim_versions(
         Space::Objects,
         (&[], start_after),
         limit,
-        |key| key_ownership.owns_object_row(key),
+        |key| owned_key_slots.owns_object_row(key),
     )?;
     for (row_key, value) in unowned_rows {
         txn.table.remove(Space::Objects, &row_key);
@@ -339,7 +339,7 @@ fn trim_versions(
 
 fn trim_uploads(
     txn: &mut ObjectGroupTxn<'_>,
-    key_ownership: &KeySlotMap,
+    owned_key_slots: &KeySlotMap,
     start_after: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
@@ -349,7 +349,7 @@ fn trim_uploads(
         Space::Uploads,
         prefix_and_start_after,
         limit,
-        |key| key_ownership.owns_upload_row(key),
+        |key| owned_key_slots.owns_upload_row(key),
     )?;
     for (row_key, _) in unowned_rows {
         txn.table.remove(Space::Uploads, &row_key);

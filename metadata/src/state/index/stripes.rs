@@ -47,7 +47,11 @@ impl ValidatedStripes {
             is_already_stored,
         } in &self.0
         {
-            secondary_index::update(table, is_already_stored.then_some(row), Some(row))?;
+            secondary_index::update_stripe_index(
+                table,
+                is_already_stored.then_some(row),
+                Some(row),
+            )?;
             if !is_already_stored {
                 shapes::adjust_shape_count(table, row, 1)?;
             }
@@ -57,18 +61,18 @@ impl ValidatedStripes {
     }
 }
 
-/// Validates a commit's stripes and extents. The extents must add up to `size`.
+/// Validates a commit's stripes and extents. The extents must add up to `object_or_part_bytes`.
 pub(super) fn validate_stripes(
     txn: &ObjectGroupTxn<'_>,
     command_id: CommandId,
-    lease: &LeaseRow,
-    size: u64,
+    lease_row: &LeaseRow,
+    object_or_part_bytes: u64,
     extents: &[Extent],
     stripes: &[StripeRow],
 ) -> Result<Result<ValidatedStripes, IndexRejection>, TableError> {
     let mut referenced_stripes: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
     for row in stripes {
-        if !slots::may_hold_stripes_of(txn.table, txn.head.group, row.id.meta_group)?
+        if !slots::may_hold_stripes_of(txn.table, txn.head.group_id, row.id.meta_group)?
             || row.id.lease != command_id.lease
             || !row.is_well_formed()
         {
@@ -96,14 +100,19 @@ pub(super) fn validate_stripes(
         *referenced_bytes += u64::from(extent.bytes);
         total_extent_bytes = total_extent_bytes.saturating_add(u64::from(extent.bytes));
     }
-    if total_extent_bytes != size {
+    if total_extent_bytes != object_or_part_bytes {
         return Ok(Err(malformed(
             "the extent lengths do not add up to the size of the object or part",
         )));
     }
     let mut validated_rows = Vec::with_capacity(referenced_stripes.len());
     for (row, referenced_bytes) in referenced_stripes.into_values() {
-        validated_rows.push(reject!(validate_stripe(txn, lease, row, referenced_bytes)?));
+        validated_rows.push(reject!(validate_stripe(
+            txn,
+            lease_row,
+            row,
+            referenced_bytes
+        )?));
     }
     Ok(Ok(ValidatedStripes(validated_rows)))
 }
@@ -111,7 +120,7 @@ pub(super) fn validate_stripes(
 /// Validates one stripe, and returns the row to store.
 fn validate_stripe(
     txn: &ObjectGroupTxn<'_>,
-    lease: &LeaseRow,
+    lease_row: &LeaseRow,
     submitted_row: &StripeRow,
     referenced_bytes: u64,
 ) -> Result<Result<ValidatedRow, IndexRejection>, TableError> {
@@ -149,7 +158,7 @@ fn validate_stripe(
             ))
         });
     }
-    if submitted_row.id.counter < lease.watermark.stripes_below {
+    if submitted_row.id.counter < lease_row.watermark.stripes_below {
         return Ok(Err(malformed(
             "the command references a stripe that its gateway has already abandoned",
         )));
@@ -168,8 +177,8 @@ fn validate_stripe(
         row.overrides.extend(
             moved_slots
                 .into_iter()
-                .filter(|(index, _)| submitted_row.shape().stores(*index))
-                .filter(|(index, _)| submitted_row.override_for(*index).is_none())
+                .filter(|(shard_index, _)| submitted_row.shape().stores_shard(*shard_index))
+                .filter(|(shard_index, _)| submitted_row.override_for(*shard_index).is_none())
                 .map(|(index, disk)| PlacementOverride { index, disk }),
         );
         row.overrides
@@ -210,12 +219,12 @@ pub(super) fn slots_moved_since(
             Space::State,
             &keys::placement_slot_moves(scan_epoch, Some(placement_group_id), None),
             &mut |key, value| {
-                let Some((move_epoch, moved_group_id, shard_index)) =
+                let Some((move_epoch, moved_placement_group_id, shard_index)) =
                     keys::parse_placement_slot_move(key)
                 else {
                     return Ok(ScanControl::Stop);
                 };
-                if move_epoch != scan_epoch || moved_group_id != placement_group_id {
+                if move_epoch != scan_epoch || moved_placement_group_id != placement_group_id {
                     next_epoch = Some(move_epoch);
                     return Ok(ScanControl::Stop);
                 }
@@ -235,7 +244,7 @@ pub(super) fn slots_moved_since(
     Ok(moved_slots
         .into_iter()
         .filter(|(_, (from_disk, to_disk))| from_disk != to_disk)
-        .map(|(index, (from_disk, _))| (index, from_disk))
+        .map(|(shard_index, (from_disk, _))| (shard_index, from_disk))
         .collect())
 }
 
@@ -244,8 +253,9 @@ pub(super) fn slots_moved_since(
 /// A missing stripe row is ignored, because it is only an accounting mismatch. Returning an error
 /// would permanently stop every replica at the same log entry.
 pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
-    let key = extent.stripe.to_bytes();
-    let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else {
+    let stripe_row_key = extent.stripe.to_bytes();
+    let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &stripe_row_key)?
+    else {
         return Ok(());
     };
     row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
@@ -253,10 +263,10 @@ pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Resul
         row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
     }
     if row.live_bytes == 0 {
-        secondary_index::update(table, Some(&row), None)?;
+        secondary_index::update_stripe_index(table, Some(&row), None)?;
         shapes::adjust_shape_count(table, &row, -1)?;
-        table.remove(Space::Stripes, &key);
+        table.remove(Space::Stripes, &stripe_row_key);
         return Ok(());
     }
-    rows::put(table, Space::Stripes, key.to_vec(), &row)
+    rows::put(table, Space::Stripes, stripe_row_key.to_vec(), &row)
 }

@@ -33,7 +33,7 @@ enum UsageBackfillProgress {
     Versions(Vec<u8>),
     /// All versions are counted. Uploads are counted up to this row key.
     Uploads(Vec<u8>),
-    All,
+    Complete,
 }
 
 /// A row that contributes to usage, identified by its row key.
@@ -45,9 +45,9 @@ pub(super) enum UsageRow<'a> {
 }
 
 impl UsageBackfillProgress {
-    fn covers(&self, row: UsageRow<'_>) -> bool {
+    fn has_covered(&self, row: UsageRow<'_>) -> bool {
         match (self, row) {
-            (Self::All, _) | (Self::Uploads(_), UsageRow::Version(_)) => true,
+            (Self::Complete, _) | (Self::Uploads(_), UsageRow::Version(_)) => true,
             (Self::Versions(last_key), UsageRow::Version(key))
             | (Self::Uploads(last_key), UsageRow::Upload(key)) => key <= last_key.as_slice(),
             (Self::Versions(_), UsageRow::Upload(_)) => false,
@@ -102,8 +102,8 @@ pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Whether the usage backfill has finished.
-pub fn is_usage_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::All))
+pub fn is_usage_backfill_complete(table: &dyn Table) -> Result<bool, TableError> {
+    Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::Complete))
 }
 
 fn load_bucket_usage(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
@@ -161,7 +161,7 @@ pub(super) fn record_change(
         return Ok(());
     }
     leaving::record_change(table, bucket, row, old_usage, new_usage)?;
-    if !load_backfill_progress(table)?.is_some_and(|progress| progress.covers(row)) {
+    if !load_backfill_progress(table)?.is_some_and(|progress| progress.has_covered(row)) {
         return Ok(());
     }
     adjust_usage(table, bucket, old_usage, new_usage)
@@ -172,20 +172,20 @@ pub(super) fn record_change(
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
-    [old_key, new_key]: [&[u8]; 2],
+    [old_row_key, new_row_key]: [&[u8]; 2],
     object_bytes: u64,
 ) -> Result<(), TableError> {
-    leaving::record_row_key_change(table, bucket, [old_key, new_key], object_bytes)?;
+    leaving::record_row_key_change(table, bucket, [old_row_key, new_row_key], object_bytes)?;
     let Some(progress) = load_backfill_progress(table)? else {
         return Ok(());
     };
     let (was_counted, is_counted) = (
-        progress.covers(UsageRow::Version(old_key)),
-        progress.covers(UsageRow::Version(new_key)),
+        progress.has_covered(UsageRow::Version(old_row_key)),
+        progress.has_covered(UsageRow::Version(new_row_key)),
     );
     let usage_or_zero = |is_included: bool| {
         if is_included {
-            Usage::object(object_bytes)
+            Usage::of_object(object_bytes)
         } else {
             Usage::default()
         }
@@ -214,8 +214,8 @@ pub(super) fn check_quota(
         used,
         share:
             QuotaShare {
-                objects: objects_limit,
-                bytes: bytes_limit,
+                max_objects: objects_limit,
+                max_bytes: bytes_limit,
             },
         ..
     } = load_bucket_usage(table, bucket)?;
@@ -223,8 +223,8 @@ pub(super) fn check_quota(
         new_usage.saturating_sub(old_usage),
         used.saturating_add(new_usage).saturating_sub(old_usage),
     );
-    let exceeds_limit = |added: u64, total: u64, limit: Option<u64>| {
-        added > 0 && limit.is_some_and(|limit| total > limit)
+    let exceeds_limit = |added_amount: u64, total_amount: u64, limit: Option<u64>| {
+        added_amount > 0 && limit.is_some_and(|limit| total_amount > limit)
     };
     let is_rejected = exceeds_limit(added_usage.objects, total_usage.objects, objects_limit)
         || exceeds_limit(added_usage.bytes, total_usage.bytes, bytes_limit);
@@ -245,7 +245,7 @@ pub(super) fn set_quota_share(
 ) -> Result<(), TableError> {
     let share = shares
         .iter()
-        .find(|(share_group, _)| *share_group == txn.head.group)
+        .find(|(share_group, _)| *share_group == txn.head.group_id)
         .map(|(_, share)| *share);
     let stored_usage = load_bucket_usage(txn.table, bucket)?;
     save_bucket_usage(
@@ -264,7 +264,7 @@ pub(super) fn usage_of_buckets(
     table: &dyn Table,
     buckets: &[BucketId],
 ) -> Result<Option<Vec<BucketUsage>>, TableError> {
-    if !is_usage_counted(table)? {
+    if !is_usage_backfill_complete(table)? {
         return Ok(None);
     }
     buckets
@@ -290,19 +290,22 @@ pub(super) fn parts_size_and_count(
 }
 
 /// Adds the next batch of existing rows to the usage counts.
-pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
-    let limit = (limit as usize).clamp(1, STRIPES_MAX);
+pub(super) fn backfill_next_batch(
+    txn: &mut ObjectGroupTxn<'_>,
+    max_rows: u32,
+) -> Result<IndexReply, TableError> {
+    let max_rows = (max_rows as usize).clamp(1, STRIPES_MAX);
     let key_ownership = slots::ownership_filter(txn.table)?;
     let is_owned_row = |row: UsageRow<'_>| is_owned(key_ownership.as_ref(), row);
     let (batch_usage, new_progress) = match load_backfill_progress(txn.table)? {
-        None => sum_version_usage(txn.table, &[], limit, &is_owned_row)?,
+        None => sum_version_usage(txn.table, &[], max_rows, &is_owned_row)?,
         Some(UsageBackfillProgress::Versions(last_key)) => {
-            sum_version_usage(txn.table, &successor_key(last_key), limit, &is_owned_row)?
+            sum_version_usage(txn.table, &successor_key(last_key), max_rows, &is_owned_row)?
         }
         Some(UsageBackfillProgress::Uploads(last_key)) => {
-            sum_upload_usage(txn.table, &successor_key(last_key), limit, &is_owned_row)?
+            sum_upload_usage(txn.table, &successor_key(last_key), max_rows, &is_owned_row)?
         }
-        Some(UsageBackfillProgress::All) => return Ok(Ok(IndexSuccess::Done)),
+        Some(UsageBackfillProgress::Complete) => return Ok(Ok(IndexSuccess::Done)),
     };
     for (bucket, usage) in batch_usage {
         adjust_usage(txn.table, bucket, Usage::default(), usage)?;
@@ -343,13 +346,13 @@ fn add_usage(sums: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
 fn sum_version_usage(
     table: &dyn Table,
     start_key: &[u8],
-    limit: usize,
+    max_rows: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
     let (mut sums, mut last_key, mut row_count, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), 0, true);
     table.scan(Space::Objects, start_key, &mut |key, value| {
-        if row_count == limit {
+        if row_count == max_rows {
             reached_end = false;
             return Ok(ScanControl::Stop);
         }
@@ -359,7 +362,7 @@ fn sum_version_usage(
             add_usage(
                 &mut sums,
                 bucket,
-                Usage::object(VersionRow::decode_head(value)?.1.size),
+                Usage::of_object(VersionRow::decode_head(value)?.1.size),
             );
         }
         (last_key, row_count) = (key.to_vec(), row_count + 1);
@@ -376,15 +379,15 @@ fn sum_version_usage(
 }
 
 /// Sums the usage of the next batch of uploads. Each upload and each part counts as one row. An
-/// upload is always counted with all its parts, even if that exceeds `limit`.
+/// upload is always counted with all its parts, even if that exceeds `max_rows`.
 fn sum_upload_usage(
     table: &dyn Table,
     start_key: &[u8],
-    limit: usize,
+    max_rows: usize,
     should_count: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
     let (mut sums, mut last_key, mut row_budget, mut reached_end) =
-        (UsageByBucket::new(), Vec::new(), limit as u64, true);
+        (UsageByBucket::new(), Vec::new(), max_rows as u64, true);
     table.scan(Space::Uploads, start_key, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
             return Ok(ScanControl::Stop);
@@ -394,14 +397,14 @@ fn sum_upload_usage(
             return Ok(ScanControl::Stop);
         }
         let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-        let ((_, upload), bucket) = parsed_key
+        let ((_, upload_id), bucket) = parsed_key
             .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
         let (bytes, part_count) = if should_count(UsageRow::Upload(key)) {
-            parts_size_and_count(table, upload)?
+            parts_size_and_count(table, upload_id)?
         } else {
             (0, 0)
         };
-        add_usage(&mut sums, bucket, Usage::parts(bytes));
+        add_usage(&mut sums, bucket, Usage::of_parts(bytes));
         row_budget = row_budget.saturating_sub(1 + part_count);
         last_key = key.to_vec();
         Ok(ScanControl::Continue)
@@ -409,7 +412,7 @@ fn sum_upload_usage(
     Ok((
         sums,
         if reached_end {
-            UsageBackfillProgress::All
+            UsageBackfillProgress::Complete
         } else {
             UsageBackfillProgress::Uploads(last_key)
         },
@@ -424,7 +427,7 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
     };
     let key_ownership = slots::ownership_filter(table)?;
     let is_counted =
-        |row: UsageRow<'_>| progress.covers(row) && is_owned(key_ownership.as_ref(), row);
+        |row: UsageRow<'_>| progress.has_covered(row) && is_owned(key_ownership.as_ref(), row);
     let (mut expected, mut actual) = (UsageByBucket::new(), UsageByBucket::new());
     table.scan(Space::Objects, &[], &mut |key, value| {
         if let Some(bucket) =
@@ -433,7 +436,7 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
             add_usage(
                 &mut expected,
                 bucket,
-                Usage::object(VersionRow::decode(value)?.manifest.size),
+                Usage::of_object(VersionRow::decode(value)?.manifest.size),
             );
         }
         Ok(ScanControl::Continue)
@@ -445,13 +448,13 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
         &[],
         &mut |key, _| {
             let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-            if let Some(((_, upload), bucket)) =
+            if let Some(((_, upload_id), bucket)) =
                 parsed_key.filter(|_| is_counted(UsageRow::Upload(key)))
             {
                 add_usage(
                     &mut expected,
                     bucket,
-                    Usage::parts(parts_size_and_count(table, upload)?.0),
+                    Usage::of_parts(parts_size_and_count(table, upload_id)?.0),
                 );
             }
             Ok(ScanControl::Continue)

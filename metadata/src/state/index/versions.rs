@@ -37,14 +37,14 @@ pub(super) type BucketAndKey<'a> = (BucketId, &'a ObjectKey);
 
 impl VersionRow {
     pub(super) fn usage(&self) -> Usage {
-        Usage::object(self.manifest.size)
+        Usage::of_object(self.manifest.size)
     }
 
     pub(super) fn row_key(&self, (bucket, key): BucketAndKey<'_>, is_current: bool) -> Vec<u8> {
         if is_current {
             keys::object(bucket, key.as_str())
         } else {
-            keys::noncurrent(bucket, key.as_str(), self.attributes.id)
+            keys::noncurrent_version(bucket, key.as_str(), self.attributes.id)
         }
     }
 }
@@ -56,7 +56,7 @@ pub(super) struct FoundVersion {
 
 /// Finds a version of a key. If `version_ref` is `None`, finds the newest, which may be a delete
 /// marker.
-pub(super) fn find(
+pub(super) fn find_version(
     table: &dyn Table,
     bucket_and_key: BucketAndKey<'_>,
     version_ref: Option<VersionRef>,
@@ -72,7 +72,7 @@ pub(super) fn find(
     }
     let load_noncurrent = |id: Option<VersionId>| {
         id.map_or(Ok(None), |id| {
-            VersionRow::get(table, &keys::noncurrent(bucket, key, id))
+            VersionRow::get(table, &keys::noncurrent_version(bucket, key, id))
         })
     };
     let follow_pointer =
@@ -108,7 +108,7 @@ fn newest_noncurrent_id(
 
 /// The existing versions of an object key that a new version will replace or make noncurrent.
 pub(super) struct PriorVersions {
-    newest: Option<FoundVersion>,
+    newest_version: Option<FoundVersion>,
     /// The key's null version. Set only if the new version will replace it, and it is not `newest`.
     null_version: Option<FoundVersion>,
     replaced_usage: Usage,
@@ -129,24 +129,24 @@ pub(super) fn find_prior_versions(
     bucket_and_key: BucketAndKey<'_>,
     versioning: Versioning,
 ) -> Result<Result<PriorVersions, IndexRejection>, TableError> {
-    let newest = find(txn.table, bucket_and_key, None)?;
+    let newest_version = find_version(txn.table, bucket_and_key, None)?;
     if versioning == Versioning::Enabled {
         return Ok(Ok(PriorVersions {
-            newest,
+            newest_version,
             null_version: None,
             replaced_usage: Usage::default(),
         }));
     }
-    let is_newest_null_or_absent = newest
+    let is_newest_null_or_absent = newest_version
         .as_ref()
         .is_none_or(|found_version| found_version.row.attributes.id.is_null());
     let null_version = if is_newest_null_or_absent {
         None
     } else {
-        find(txn.table, bucket_and_key, Some(VersionRef::Null))?
+        find_version(txn.table, bucket_and_key, Some(VersionRef::Null))?
     };
     let replaced_version = if is_newest_null_or_absent {
-        newest.as_ref()
+        newest_version.as_ref()
     } else {
         null_version.as_ref()
     };
@@ -160,7 +160,7 @@ pub(super) fn find_prior_versions(
     let replaced_usage =
         replaced_version.map_or(Usage::default(), |found_version| found_version.row.usage());
     Ok(Ok(PriorVersions {
-        newest,
+        newest_version,
         null_version,
         replaced_usage,
     }))
@@ -219,10 +219,10 @@ fn add_version(
 ) -> Result<VersionId, TableError> {
     let is_versioning_enabled = new_version.versioning == Versioning::Enabled;
     let newest_id = prior_versions
-        .newest
+        .newest_version
         .as_ref()
         .map(|newest| newest.row.attributes.id);
-    let min_order = newest_id
+    let min_sequence = newest_id
         .filter(|id| id.foreign_id.is_none())
         .map_or(0, |id| id.sequence.saturating_add(1));
     let nonce = if is_versioning_enabled {
@@ -230,15 +230,15 @@ fn add_version(
     } else {
         0
     };
-    let order = min_order
+    let sequence = min_sequence
         .max(txn.log_index)
         .max(new_version.attributes.id.sequence);
-    let version_id = VersionId::new(order, nonce);
+    let version_id = VersionId::new(sequence, nonce);
 
     if let Some(null_version) = prior_versions.null_version {
         remove_version_row(txn, command_id, bucket_and_key, null_version)?;
     }
-    match prior_versions.newest {
+    match prior_versions.newest_version {
         Some(newest) if !is_versioning_enabled && newest.row.attributes.id.is_null() => {
             remove_version_row(txn, command_id, bucket_and_key, newest)?;
         }
@@ -326,7 +326,7 @@ pub(super) fn delete(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     // Without a version id, the request refers to the current object.
-    let found_version = find(txn.table, bucket_and_key, version_ref)?
+    let found_version = find_version(txn.table, bucket_and_key, version_ref)?
         .filter(|found_version| version_ref.is_some() || found_version.is_current);
     reject!(check_delete_conditions(
         txn,
@@ -336,11 +336,11 @@ pub(super) fn delete(
     )?);
 
     let is_permanent = version_ref.is_some() || marker_params.versioning == Versioning::Off;
-    let deleted_or_added_version = if is_permanent {
+    let version_id_and_is_marker = if is_permanent {
         let Some(found_version) = found_version else {
             return Ok(Ok(IndexSuccess::VersionDeleted {
                 version_id: None,
-                is_marker: false,
+                is_delete_marker: false,
             }));
         };
         reject!(check_object_lock(
@@ -408,8 +408,8 @@ pub(super) fn delete(
         (version_id, true)
     };
     Ok(Ok(IndexSuccess::VersionDeleted {
-        version_id: Some(deleted_or_added_version.0),
-        is_marker: deleted_or_added_version.1,
+        version_id: Some(version_id_and_is_marker.0),
+        is_delete_marker: version_id_and_is_marker.1,
     }))
 }
 
@@ -430,7 +430,7 @@ pub(super) fn change_attributes(
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = find(txn.table, bucket_and_key, version_ref)?
+    }) = find_version(txn.table, bucket_and_key, version_ref)?
     else {
         return Ok(Err(not_found_error));
     };
@@ -513,7 +513,7 @@ fn check_delete_conditions(
         found_version.map(|found_version| ManifestHead::from_manifest(&found_version.row.manifest));
     reject!(check_precondition(
         manifest_head.as_ref(),
-        &conditions.object
+        &conditions.precondition
     ));
     let field_matches = |expected_value: Option<u64>, get_field: fn(&Manifest) -> u64| {
         // As in S3, these conditions are satisfied if the object does not exist.
@@ -570,9 +570,9 @@ fn is_noncurrent(
     found_version: Option<&FoundVersion>,
 ) -> Result<bool, TableError> {
     let version_id_of = |found_version: &FoundVersion| found_version.row.attributes.id;
-    let newest = find(table, bucket_and_key, None)?;
+    let newest_version = find_version(table, bucket_and_key, None)?;
     Ok(found_version.is_some_and(|found_version| {
-        newest.is_some_and(|newest| version_id_of(&newest) != version_id_of(found_version))
+        newest_version.is_some_and(|newest| version_id_of(&newest) != version_id_of(found_version))
     }))
 }
 
@@ -601,11 +601,12 @@ pub(super) fn delete_permanently(
     bucket_and_key: BucketAndKey<'_>,
     found_version: FoundVersion,
 ) -> Result<(), TableError> {
-    let newest_id = find(txn.table, bucket_and_key, None)?.map(|newest| newest.row.attributes.id);
+    let newest_id =
+        find_version(txn.table, bucket_and_key, None)?.map(|newest| newest.row.attributes.id);
     let is_newest = newest_id == Some(found_version.row.attributes.id);
     remove_version_row(txn, command_id, bucket_and_key, found_version)?;
     let Some(FoundVersion { row, .. }) =
-        find(txn.table, bucket_and_key, None)?.filter(|_| is_newest)
+        find_version(txn.table, bucket_and_key, None)?.filter(|_| is_newest)
     else {
         return Ok(());
     };
@@ -700,7 +701,7 @@ fn remove_noncurrent(
     }
     txn.table.remove(
         Space::Objects,
-        &keys::noncurrent(bucket_and_key.0, bucket_and_key.1.as_str(), id),
+        &keys::noncurrent_version(bucket_and_key.0, bucket_and_key.1.as_str(), id),
     );
 }
 

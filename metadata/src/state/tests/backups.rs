@@ -5,7 +5,7 @@
 //! change that group 0 propagates to the other metadata groups.
 
 use super::cluster::GroupZero;
-use super::model::{ops, run_ops_against_model};
+use super::model::{ops_strategy, run_ops_against_model};
 use crate::state::{
     cluster_config, cluster_map, cluster_overview, init_object_group_tables,
     last_backup_before_restore, last_fence, load_backup_series, load_backups, pending_fences,
@@ -29,7 +29,7 @@ proptest! {
 
     #[test]
     fn full_and_incremental_backups_reproduce_the_state(
-        ops in ops(120),
+        ops in ops_strategy(120),
         backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..6),
     ) {
         let changes_per_command = run_ops_against_model(&ops).changes_per_command;
@@ -135,7 +135,7 @@ fn finish_backup_command(
     number: u64,
     log_index: u64,
     is_full: bool,
-    keep_from_ms: u64,
+    retention_start_ms: u64,
 ) -> ClusterCommand {
     let applied_indexes = vec![(MetaGroupId(1), log_index)];
     let backup = BackupInfo {
@@ -149,26 +149,26 @@ fn finish_backup_command(
         backup,
         series_id: 7,
         lost_disks,
-        retention_start_ms: keep_from_ms,
+        retention_start_ms,
     })
 }
 
 impl GroupZero {
     fn start_backup(&mut self, is_full: bool) -> u64 {
-        let last_started = load_backups(&self.table).unwrap().last_started_number;
+        let last_started_number = load_backups(&self.table).unwrap().last_started_number;
         let command = match is_full {
             true => ClusterCommand::StartFullBackup {
-                last_known_number: last_started,
+                last_known_number: last_started_number,
             },
             false => ClusterCommand::StartBackup {
-                last_known_number: last_started,
+                last_known_number: last_started_number,
             },
         };
         assert_eq!(
             self.run(command),
-            Ok(ClusterSuccess::BackupNumber(last_started + 1))
+            Ok(ClusterSuccess::BackupNumber(last_started_number + 1))
         );
-        last_started + 1
+        last_started_number + 1
     }
     fn retained_backup_numbers(&self) -> Vec<u64> {
         load_backups(&self.table)
@@ -324,9 +324,9 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
 #[test]
 fn restore_never_reissues_ids() {
     let mut group_0 = GroupZero::new();
-    group_0.register(1, &[11]).unwrap();
-    group_0.register(2, &[21]).unwrap();
-    let Ok(ClusterSuccess::Lease(old_lease)) =
+    group_0.register_node(1, &[11]).unwrap();
+    group_0.register_node(2, &[21]).unwrap();
+    let Ok(ClusterSuccess::Lease(old_lease_id)) =
         group_0.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("GrantLease did not return a lease")
@@ -334,7 +334,7 @@ fn restore_never_reissues_ids() {
     let epoch_before_restore = cluster_map(&group_0.table).unwrap().epoch;
     let disks = vec![(NodeId(1), DiskId(11)), (NodeId(2), DiskId(1_000_003))];
     let used_ids = UsedIds {
-        highest_lease_id: LeaseId(old_lease.0 + 50),
+        highest_lease_id: LeaseId(old_lease_id.0 + 50),
         highest_backup_number: 30,
         disks,
     };
@@ -349,12 +349,12 @@ fn restore_never_reissues_ids() {
     let overview = cluster_overview(&group_0.table).unwrap();
     assert!(overview.leases.is_empty() && !overview.groups_with_pending_fences.is_empty());
     assert!(cluster_map(&group_0.table).unwrap().epoch > epoch_before_restore);
-    let Ok(ClusterSuccess::Lease(new_lease)) =
+    let Ok(ClusterSuccess::Lease(new_lease_id)) =
         group_0.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
         panic!("GrantLease did not return a lease")
     };
-    assert!(new_lease > used_ids.highest_lease_id);
+    assert!(new_lease_id > used_ids.highest_lease_id);
     assert_eq!(
         group_0.run(ClusterCommand::StartBackup {
             last_known_number: 30
@@ -381,7 +381,7 @@ fn restore_never_reissues_ids() {
     );
     // Disk 21 was lost after the backup was taken. When its replacement registers, the restored
     // cluster must mark disk 21 as lost.
-    group_0.register(2, &[1_000_003]).unwrap();
+    group_0.register_node(2, &[1_000_003]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert!(map.is_lost(DiskId(21)) && !map.is_lost(DiskId(11)) && !map.is_lost(DiskId(1_000_003)));
 }
@@ -389,19 +389,19 @@ fn restore_never_reissues_ids() {
 #[test]
 fn restore_detects_replaced_disk_after_earlier_replacements() {
     let mut group_0 = GroupZero::new();
-    group_0.register(1, &[11, 12]).unwrap();
+    group_0.register_node(1, &[11, 12]).unwrap();
     let replace_command = ClusterCommand::ReplaceDisk {
         node: NodeId(1),
         disk: DiskId(11),
     };
-    let Ok(ClusterSuccess::Disk(second_disk)) = group_0.run(replace_command) else {
+    let Ok(ClusterSuccess::Disk(second_disk_id)) = group_0.run(replace_command) else {
         panic!("ReplaceDisk did not return a new disk id")
     };
-    group_0.register(1, &[second_disk.0, 12]).unwrap();
+    group_0.register_node(1, &[second_disk_id.0, 12]).unwrap();
     assert!(cluster_map(&group_0.table).unwrap().is_lost(DiskId(11)));
     // After the backup, the replacement disk was lost and replaced too.
-    let third_disk = DiskId(second_disk.0 + 1);
-    let disks = vec![(NodeId(1), DiskId(12)), (NodeId(1), third_disk)];
+    let third_disk_id = DiskId(second_disk_id.0 + 1);
+    let disks = vec![(NodeId(1), DiskId(12)), (NodeId(1), third_disk_id)];
     prepare_restored_state(
         &mut group_0.table,
         &UsedIds {
@@ -412,9 +412,9 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
         0,
     )
     .unwrap();
-    group_0.register(1, &[12, third_disk.0]).unwrap();
+    group_0.register_node(1, &[12, third_disk_id.0]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
-    assert!(map.is_lost(second_disk) && !map.is_lost(third_disk) && !map.is_lost(DiskId(12)));
+    assert!(map.is_lost(second_disk_id) && !map.is_lost(third_disk_id) && !map.is_lost(DiskId(12)));
 }
 
 #[test]
@@ -425,7 +425,7 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
         group_0.deliver_pending_fences(group, replica);
     }
     // Only the first group receives the fences that this registration creates.
-    group_0.register(1, &[11]).unwrap();
+    group_0.register_node(1, &[11]).unwrap();
     group_0.deliver_pending_fences(groups[0], &mut group_replicas[0]);
     let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
     let (newer_fence_number, older_fence_number) = (
@@ -472,7 +472,7 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
 
 #[test]
 fn second_restore_of_a_backup_skips_the_bucket_ids_of_the_first() {
-    let first_bucket_id = |now_s| {
+    let first_bucket_id_after_restore = |now_s| {
         let mut group_0 = GroupZero::new();
         prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, now_s).unwrap();
         let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(ClusterCommand::CreateBucket {
@@ -485,7 +485,7 @@ fn second_restore_of_a_backup_skips_the_bucket_ids_of_the_first() {
         bucket.id.0
     };
     assert_eq!(
-        first_bucket_id(1_800_000_001) - first_bucket_id(1_800_000_000),
+        first_bucket_id_after_restore(1_800_000_001) - first_bucket_id_after_restore(1_800_000_000),
         1 << 16
     );
 }

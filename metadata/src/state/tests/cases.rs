@@ -16,19 +16,19 @@ use tenfour_types::{DiskId, PlacementOverride, ShardIndex};
 fn duplicate_commit_after_another_put_applies_once() {
     let mut replica = Replica::new();
     let first_put = put_envelope(id(1, 1), "k", 100, etag(1));
-    assert_eq!(replica.apply(&first_put), Ok(IndexSuccess::Done));
+    assert_eq!(replica.apply_envelope(&first_put), Ok(IndexSuccess::Done));
     assert_eq!(
-        replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))),
+        replica.apply_envelope(&put_envelope(id(2, 1), "k", 200, etag(2))),
         Ok(IndexSuccess::Done)
     );
     let table_before = replica.table.clone();
     assert_eq!(
-        replica.apply(&first_put),
+        replica.apply_envelope(&first_put),
         Ok(IndexSuccess::Done),
         "a duplicate should get the original reply"
     );
     assert_eq!(
-        replica.object("k"),
+        replica.object_version_and_size("k"),
         Some((id(2, 1), 200)),
         "the key should still have the second PUT's object"
     );
@@ -64,7 +64,7 @@ fn repeated_command_returns_original_reply() {
         Err(IndexRejection::PreconditionFailed),
         "a duplicate should get the recorded rejection, although the precondition now holds"
     );
-    assert_eq!(replica.object("k"), None);
+    assert_eq!(replica.object_version_and_size("k"), None);
     assert_eq!(
         replica.run_command(id(1, 4), delete_command("k")),
         Ok(IndexSuccess::Deleted { existed: false })
@@ -76,20 +76,23 @@ fn late_duplicate_is_not_applied_after_bucket_reopens() {
     let mut replica = Replica::new();
     replica.apply_fence(Fence::BucketClosed(BUCKET));
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
-    assert_eq!(replica.apply(&put), Err(IndexRejection::BucketClosed));
+    assert_eq!(
+        replica.apply_envelope(&put),
+        Err(IndexRejection::BucketClosed)
+    );
     replica.apply_fence(Fence::BucketReopened(BUCKET));
     assert_eq!(
-        replica.apply(&put),
+        replica.apply_envelope(&put),
         Err(IndexRejection::BucketClosed),
         "a duplicate should get the recorded rejection"
     );
     assert_eq!(
-        replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
+        replica.apply_envelope(&put_envelope(id(1, 2), "k", 5, etag(1))),
         Ok(IndexSuccess::Done)
     );
     replica.apply_fence(Fence::BucketRemoved(BUCKET));
     assert_eq!(
-        replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))),
+        replica.apply_envelope(&put_envelope(id(1, 3), "k", 5, etag(1))),
         Err(IndexRejection::BucketClosed)
     );
 }
@@ -99,26 +102,32 @@ fn stale_config_is_rejected_without_recording_reply() {
     let mut replica = Replica::new();
     replica.apply_fence(Fence::Config(ConfigVersion(3)));
     let mut put = put_envelope(id(1, 1), "k", 5, etag(1));
-    put.config = ConfigVersion(2);
+    put.config_version = ConfigVersion(2);
     let stale_config_error = Err(IndexRejection::StaleConfig {
         current: ConfigVersion(3),
     });
     let table_before = replica.table.clone();
-    assert_eq!(replica.apply(&put), stale_config_error);
+    assert_eq!(replica.apply_envelope(&put), stale_config_error);
     assert_eq!(replica.table, table_before);
-    put.config = ConfigVersion(3);
-    assert_eq!(replica.apply(&put), Ok(IndexSuccess::Done));
+    put.config_version = ConfigVersion(3);
+    assert_eq!(replica.apply_envelope(&put), Ok(IndexSuccess::Done));
 }
 
 #[test]
 fn after_lease_ends_duplicates_get_recorded_replies_and_new_commands_fail() {
     let mut replica = Replica::new();
     let committed_put = put_envelope(id(1, 1), "k", 5, etag(1));
-    assert_eq!(replica.apply(&committed_put), Ok(IndexSuccess::Done));
-    replica.apply_fence(Fence::LeaseEnded(LeaseId(1)));
-    assert_eq!(replica.apply(&committed_put), Ok(IndexSuccess::Done));
     assert_eq!(
-        replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
+        replica.apply_envelope(&committed_put),
+        Ok(IndexSuccess::Done)
+    );
+    replica.apply_fence(Fence::LeaseEnded(LeaseId(1)));
+    assert_eq!(
+        replica.apply_envelope(&committed_put),
+        Ok(IndexSuccess::Done)
+    );
+    assert_eq!(
+        replica.apply_envelope(&put_envelope(id(1, 2), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
     );
     assert_eq!(
@@ -126,7 +135,7 @@ fn after_lease_ends_duplicates_get_recorded_replies_and_new_commands_fail() {
         Err(IndexRejection::LeaseEnded)
     );
     assert_eq!(
-        replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))),
+        replica.apply_envelope(&put_envelope(id(77, 1), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
     );
     // After 64 more leases have ended, lease 1's row and recorded replies are pruned. Its commands,
@@ -137,7 +146,7 @@ fn after_lease_ends_duplicates_get_recorded_replies_and_new_commands_fail() {
     }
     replica.drain_release_queue();
     assert_eq!(
-        replica.apply(&committed_put),
+        replica.apply_envelope(&committed_put),
         Err(IndexRejection::LeaseEnded)
     );
 }
@@ -147,18 +156,18 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
     let mut replica = Replica::new();
     for sequence in 1..=10 {
         replica
-            .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
+            .apply_envelope(&put_envelope(id(1, sequence), "k", 5, etag(1)))
             .unwrap();
     }
     assert_eq!(replica.row_count(Space::Replies), 10);
     replica.publish_watermark(1, 8, 0).unwrap();
     assert_eq!(replica.row_count(Space::Replies), 3);
     assert_eq!(
-        replica.apply(&put_envelope(id(1, 7), "k", 5, etag(1))),
+        replica.apply_envelope(&put_envelope(id(1, 7), "k", 5, etag(1))),
         Err(IndexRejection::BelowWatermark)
     );
     assert_eq!(
-        replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))),
+        replica.apply_envelope(&put_envelope(id(1, 8), "k", 5, etag(1))),
         Ok(IndexSuccess::Done),
         "the reply for the command id equal to the watermark should not have been pruned"
     );
@@ -167,12 +176,12 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
         manifest, stripes, ..
     } = &mut put_with_old_stripe.command
     {
-        let (stripe_row, extent) = stripe(id(1, 7), 5, 5);
+        let (stripe_row, extent) = stripe_with_extent(id(1, 7), 5, 5);
         (*stripes, manifest.body) = (vec![stripe_row], Body::Extents(vec![extent]));
     }
     assert!(
         matches!(
-            replica.apply(&put_with_old_stripe),
+            replica.apply_envelope(&put_with_old_stripe),
             Err(IndexRejection::Malformed(_))
         ),
         "a stripe whose id is below the watermark should be rejected"
@@ -186,12 +195,12 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
 #[test]
 fn put_preconditions_are_enforced() {
     let mut replica = Replica::new();
-    let mut sequence = 0;
+    let mut last_sequence = 0;
     let mut put_with_precondition = |replica: &mut Replica, precondition| {
-        sequence += 1;
+        last_sequence += 1;
         replica.run_command(
-            id(1, sequence),
-            put_command(id(1, sequence), "k", 5, etag(1), precondition),
+            id(1, last_sequence),
+            put_command(id(1, last_sequence), "k", 5, etag(1), precondition),
         )
     };
     for precondition in [Precondition::Present, Precondition::Match(vec![etag(1)])] {
@@ -208,7 +217,7 @@ fn put_preconditions_are_enforced() {
         put_with_precondition(&mut replica, Precondition::Absent),
         Ok(IndexSuccess::Done)
     );
-    let (manifest_version, _) = replica.object("k").unwrap();
+    let (manifest_version, _) = replica.object_version_and_size("k").unwrap();
     for (precondition, is_satisfied) in [
         (Precondition::Absent, false),
         (Precondition::Match(vec![etag(2)]), false),
@@ -235,7 +244,7 @@ fn put_preconditions_are_enforced() {
 fn key_of_another_group_is_rejected_once_key_slots_are_assigned() {
     let mut replica = Replica::new();
     replica
-        .apply(&put_envelope(id(1, 1), "a", 5, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "a", 5, etag(1)))
         .unwrap();
     replica.apply_fence(Fence::KeySlotOwners(
         (0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect(),
@@ -245,7 +254,8 @@ fn key_of_another_group_is_rejected_once_key_slots_are_assigned() {
             let object_key = format!("key-{sequence}");
             let belongs_to_this_group =
                 tenfour_types::key_slot(BUCKET, &object_key).is_multiple_of(2);
-            let reply = replica.apply(&put_envelope(id(1, sequence), &object_key, 5, etag(1)));
+            let reply =
+                replica.apply_envelope(&put_envelope(id(1, sequence), &object_key, 5, etag(1)));
             assert_eq!(reply.is_ok(), belongs_to_this_group, "{object_key}");
             belongs_to_this_group
         })
@@ -276,7 +286,7 @@ fn inconsistent_commands_are_rejected() {
             stripes[0].id.lease = LeaseId(2);
         }),
         ("a stripe that no extent references", |_, stripes| {
-            stripes.push(stripe(id(1, 50), 0, 5).0);
+            stripes.push(stripe_with_extent(id(1, 50), 0, 5).0);
         }),
         (
             "an extent that ends beyond its stripe's data",
@@ -321,11 +331,11 @@ fn inconsistent_commands_are_rejected() {
 #[test]
 fn objects_can_share_a_stripe() {
     let mut replica = Replica::new();
-    let (stripe_row, extent) = stripe(id(1, 1), 0, 30);
-    for (position, key_name) in ["a", "b", "c"].into_iter().enumerate() {
-        let command_id = id(1, position as u64 + 1);
+    let (stripe_row, extent) = stripe_with_extent(id(1, 1), 0, 30);
+    for (object_index, key_name) in ["a", "b", "c"].into_iter().enumerate() {
+        let command_id = id(1, object_index as u64 + 1);
         let extent = Extent {
-            offset: position as u32 * 10,
+            offset: object_index as u32 * 10,
             bytes: 10,
             ..extent
         };
@@ -341,7 +351,7 @@ fn objects_can_share_a_stripe() {
         assert_eq!(replica.run_command(command_id, put), Ok(IndexSuccess::Done));
     }
     assert_eq!(replica.live_bytes_per_stripe(), [(stripe_row.id, 30)]);
-    for (position, (key_name, expected_live_bytes)) in [
+    for (delete_index, (key_name, expected_live_bytes)) in [
         ("b", vec![(stripe_row.id, 20)]),
         ("a", vec![(stripe_row.id, 10)]),
         ("c", Vec::new()),
@@ -350,7 +360,7 @@ fn objects_can_share_a_stripe() {
     .enumerate()
     {
         replica
-            .run_command(id(1, position as u64 + 10), delete_command(key_name))
+            .run_command(id(1, delete_index as u64 + 10), delete_command(key_name))
             .unwrap();
         replica.drain_release_queue();
         assert_eq!(replica.live_bytes_per_stripe(), expected_live_bytes);
@@ -358,13 +368,13 @@ fn objects_can_share_a_stripe() {
 }
 
 #[test]
-fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
+fn commit_from_old_map_gets_overrides_for_moved_slots() {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();
     let slot_move = |placement_group_id, index, old_disk, new_disk| SlotMove {
         placement_group: PlacementGroupId(placement_group_id),
-        index: shard_index(index),
-        from: DiskId(old_disk),
+        shard_index: shard_index(index),
+        source_disk: DiskId(old_disk),
         destination_disk: DiskId(new_disk),
     };
     let apply_moves = |replica: &mut Replica, epoch, moves| {
@@ -468,14 +478,14 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
 fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
     let mut replica = Replica::new();
     let table_before = replica.table.clone();
-    let fence = |number, fence| IndexCommand::Fence { number, fence };
+    let fence_command = |number, fence| IndexCommand::Fence { number, fence };
     let duplicate_fence_reply =
-        replica.run_command(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
+        replica.run_command(id(0, 0), fence_command(1, Fence::BucketRemoved(BUCKET)));
     assert_eq!(
         (duplicate_fence_reply, &replica.table),
         (Ok(IndexSuccess::Done), &table_before)
     );
-    let gap_reply = replica.run_command(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
+    let gap_reply = replica.run_command(id(0, 0), fence_command(4, Fence::BucketRemoved(BUCKET)));
     assert!(matches!(gap_reply, Err(IndexRejection::Malformed(_))));
     assert_eq!(replica.table, table_before);
     assert_eq!(crate::state::last_fence(&replica.table).unwrap(), 2);
@@ -484,7 +494,7 @@ fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
 #[test]
 fn shared_stripe_lives_until_last_object_is_deleted() {
     let mut replica = Replica::new();
-    let (stripe_row, full_extent) = stripe(id(1, 9), 0, 39_040);
+    let (stripe_row, full_extent) = stripe_with_extent(id(1, 9), 0, 39_040);
     let put_into_shared_stripe = |sequence, key_name, offset, bytes, precondition| {
         let command_id = id(1, sequence);
         let body = Body::Extents(vec![Extent {
@@ -506,11 +516,14 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         )
     };
     let first_put = put_into_shared_stripe(1, "a", 0, 10, Precondition::None);
-    assert_eq!(replica.apply(&first_put), Ok(IndexSuccess::Done));
+    assert_eq!(replica.apply_envelope(&first_put), Ok(IndexSuccess::Done));
     let rejected_put = put_into_shared_stripe(2, "b", 3904, 20, Precondition::Present);
-    assert_eq!(replica.apply(&rejected_put), Err(IndexRejection::NoSuchKey));
     assert_eq!(
-        replica.apply(&put_into_shared_stripe(
+        replica.apply_envelope(&rejected_put),
+        Err(IndexRejection::NoSuchKey)
+    );
+    assert_eq!(
+        replica.apply_envelope(&put_into_shared_stripe(
             3,
             "c",
             7808,
@@ -520,7 +533,7 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         Ok(IndexSuccess::Done)
     );
     assert_eq!(
-        replica.apply(&first_put),
+        replica.apply_envelope(&first_put),
         Ok(IndexSuccess::Done),
         "a duplicate should get the original reply"
     );
@@ -535,7 +548,7 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     // Another object can still be committed to the stripe after all earlier objects in it have been
     // deleted and their data freed.
     assert_eq!(
-        replica.apply(&put_into_shared_stripe(
+        replica.apply_envelope(&put_into_shared_stripe(
             6,
             "d",
             11_712,
@@ -545,14 +558,14 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         Ok(IndexSuccess::Done)
     );
     assert_eq!(replica.live_bytes_per_stripe(), [(stripe_row.id, 50)]);
-    assert_eq!(replica.object("d"), Some((id(1, 6), 50)));
+    assert_eq!(replica.object_version_and_size("d"), Some((id(1, 6), 50)));
     let mut conflicting_put = put_into_shared_stripe(7, "e", 0, 1, Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut conflicting_put.command {
         stripes[0].digests[3].0[0] ^= 1;
     }
     assert!(
         matches!(
-            replica.apply(&conflicting_put),
+            replica.apply_envelope(&conflicting_put),
             Err(IndexRejection::Malformed(_))
         ),
         "a stripe whose digests differ from those in its stored row should be rejected"

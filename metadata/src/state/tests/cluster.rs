@@ -75,14 +75,14 @@ impl GroupZero {
             created_ms: 1,
         })
     }
-    pub(super) fn register(&mut self, node_id: u32, disk_ids: &[u32]) -> ClusterReply {
-        let disk_ids = disk_ids.iter().map(|&disk| (DiskId(disk), 10)).collect();
+    pub(super) fn register_node(&mut self, node_id: u32, disk_ids: &[u32]) -> ClusterReply {
+        let disks = disk_ids.iter().map(|&disk| (DiskId(disk), 10)).collect();
         let endpoints = vec![format!("tcp:127.0.0.1:{node_id}")];
         self.run(ClusterCommand::RegisterNode {
             node: NodeId(node_id),
             endpoints,
             rack: "r".into(),
-            disks: disk_ids,
+            disks,
         })
     }
     /// Applies the fences that are pending for `group` to `replica`, and acknowledges them in group
@@ -128,14 +128,14 @@ fn cluster_is_bootstrapped_once() {
         Err(ClusterRejection::WrongBootstrapState)
     );
     let mut group_0 = GroupZero::new();
-    let bootstrap = |cluster_id_byte| ClusterCommand::Bootstrap {
+    let bootstrap_command = |cluster_id_byte| ClusterCommand::Bootstrap {
         cluster: ClusterId([cluster_id_byte; 16]),
         metadata_group_count: 2,
         root_user: None,
     };
-    assert_eq!(group_0.run(bootstrap(1)), Ok(ClusterSuccess::Done));
+    assert_eq!(group_0.run(bootstrap_command(1)), Ok(ClusterSuccess::Done));
     assert_eq!(
-        group_0.run(bootstrap(2)),
+        group_0.run(bootstrap_command(2)),
         Err(ClusterRejection::WrongBootstrapState)
     );
     let config = cluster_config(&group_0.table).unwrap();
@@ -170,7 +170,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
 
     let close_command = ClusterCommand::CloseBucket { bucket: bucket.id };
     let Ok(ClusterSuccess::Closing {
-        deletion_attempt: round,
+        deletion_attempt: attempt_number,
     }) = group_0.run(close_command.clone())
     else {
         panic!()
@@ -178,44 +178,44 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     assert_eq!(
         group_0.run(close_command.clone()),
         Ok(ClusterSuccess::Closing {
-            deletion_attempt: round
+            deletion_attempt: attempt_number
         }),
         "a second CloseBucket should join the deletion attempt in progress"
     );
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(config.buckets[&bucket.name].state, BucketState::Closing);
     assert!(config.version > version_before_close);
-    let finish_command = |round, is_empty| ClusterCommand::FinishCloseBucket {
+    let finish_command = |attempt_number, is_empty| ClusterCommand::FinishCloseBucket {
         bucket: bucket.id,
-        deletion_attempt: round,
+        deletion_attempt: attempt_number,
         is_empty,
     };
     assert_eq!(
-        group_0.run(finish_command(round, false)),
+        group_0.run(finish_command(attempt_number, false)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        group_0.run(finish_command(round, true)),
+        group_0.run(finish_command(attempt_number, true)),
         Err(ClusterRejection::DeletionAttemptSuperseded),
         "the bucket should have been reopened"
     );
     let Ok(ClusterSuccess::Closing {
-        deletion_attempt: second_round,
+        deletion_attempt: second_attempt_number,
     }) = group_0.run(close_command)
     else {
         panic!()
     };
     assert_eq!(
-        group_0.run(finish_command(round, true)),
+        group_0.run(finish_command(attempt_number, true)),
         Err(ClusterRejection::DeletionAttemptSuperseded),
         "the result of an earlier deletion attempt should be rejected"
     );
     assert_eq!(
-        group_0.run(finish_command(second_round, true)),
+        group_0.run(finish_command(second_attempt_number, true)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        group_0.run(finish_command(second_round, true)),
+        group_0.run(finish_command(second_attempt_number, true)),
         Err(ClusterRejection::NoSuchBucket)
     );
     let Ok(ClusterSuccess::Bucket(recreated_bucket)) = group_0.create_bucket("photos", "eve")
@@ -392,7 +392,7 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
     let mut grant_lease = |holder: &str| match group_0.run(ClusterCommand::GrantLease {
         holder: holder.into(),
     }) {
-        Ok(ClusterSuccess::Lease(lease)) => lease,
+        Ok(ClusterSuccess::Lease(lease_id)) => lease_id,
         other => panic!("{other:?}"),
     };
     let lease_ids = ["a", "b", "", "a", "", "a"].map(&mut grant_lease);
@@ -412,9 +412,9 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
     let config_version = cluster_config(&group_0.table).unwrap().version;
     for (grant_index, lease) in lease_ids.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
-        put.config = config_version;
-        let is_ended =
-            replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
+        put.config_version = config_version;
+        let is_ended = replica.apply_envelope(&put)
+            == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
         assert_eq!(
             is_ended,
             grant_index == 0 || grant_index == 3,
@@ -466,7 +466,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     let config = cluster_config(&group_0.table).unwrap();
     for replica in [&mut replica_1, &mut replica_2] {
         assert_eq!(
-            GroupHead::load(&replica.table).unwrap().config,
+            GroupHead::load(&replica.table).unwrap().config_version,
             config.version
         );
     }
@@ -484,10 +484,10 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
         0,
         etag(1),
     );
-    put.config = config.version;
+    put.config_version = config.version;
     assert_eq!(bucket.id, BUCKET);
-    assert!(replica_1.apply(&put).is_ok());
-    assert!(replica_2.apply(&put).is_err());
+    assert!(replica_1.apply_envelope(&put).is_ok());
+    assert!(replica_2.apply_envelope(&put).is_err());
     group_0.run(ClusterCommand::EndLease { lease }).unwrap();
     assert_eq!(
         group_0.run(ClusterCommand::EndLease { lease }),
@@ -496,7 +496,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     group_0.deliver_pending_fences(MetaGroupId(1), &mut replica_1);
     put.id.sequence = 2;
     assert_eq!(
-        replica_1.apply(&put),
+        replica_1.apply_envelope(&put),
         Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded)
     );
 }
@@ -518,7 +518,7 @@ fn placement_group_count_is_limited_by_feature_level() {
             root_user: None,
         })
         .unwrap();
-    group_0.register(1, &[1]).unwrap();
+    group_0.register_node(1, &[1]).unwrap();
     let build_placement_groups_command =
         |count| ClusterCommand::BuildPlacementGroups { count: Some(count) };
     assert_eq!(
@@ -547,19 +547,19 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         group_0.run(ClusterCommand::BuildPlacementGroups { count: None }),
         Err(ClusterRejection::NoDisks)
     );
-    for node in 1..=14 {
+    for node_id in 1..=14 {
         assert_eq!(
-            group_0.register(node, &[node]),
-            Ok(ClusterSuccess::Epoch(Epoch(u64::from(node))))
+            group_0.register_node(node_id, &[node_id]),
+            Ok(ClusterSuccess::Epoch(Epoch(u64::from(node_id))))
         );
     }
     assert_eq!(
-        group_0.register(3, &[3]),
+        group_0.register_node(3, &[3]),
         Ok(ClusterSuccess::Epoch(Epoch(14))),
         "an unchanged registration should not create an epoch"
     );
     assert_eq!(
-        group_0.register(3, &[4]),
+        group_0.register_node(3, &[4]),
         Err(ClusterRejection::UnknownOrForeignDisk(DiskId(4)))
     );
     assert_eq!(
@@ -592,7 +592,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         Ok(ClusterSuccess::Epoch(Epoch(16)))
     );
     assert_eq!(
-        group_0.register(5, &[5]),
+        group_0.register_node(5, &[5]),
         Ok(ClusterSuccess::Epoch(Epoch(17)))
     );
     assert_eq!(
@@ -605,7 +605,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     // moves to the other metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.deliver_pending_fences(GROUP, &mut replica);
-    group_0.register(15, &[15]).unwrap();
+    group_0.register_node(15, &[15]).unwrap();
     group_0
         .run(ClusterCommand::PoisonDisk { disk: DiskId(2) })
         .unwrap();
@@ -635,7 +635,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     // A failed disk is never used again. If its node still lists it when registering, the node
     // rejoins with only its other disks. The new disk 16 awaits admission (`Held`).
     group_0.run(set_state_command(2, NodeState::Down)).unwrap();
-    group_0.register(2, &[2, 16]).unwrap();
+    group_0.register_node(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.nodes[&NodeId(2)].state, NodeState::Up);
     let disk_states = [2, 16].map(|disk| map.disks[&DiskId(disk)].state);
@@ -647,7 +647,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
             .all(|slot| slot.disk != DiskId(2))
     }));
     assert_eq!(
-        group_0.register(3, &[2]),
+        group_0.register_node(3, &[2]),
         Err(ClusterRejection::UnknownOrForeignDisk(DiskId(2))),
         "registering another node's disk should be rejected"
     );
@@ -655,7 +655,7 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
 
     // A node that was marked out stays out when it registers again.
     group_0.run(set_state_command(7, NodeState::Out)).unwrap();
-    group_0.register(7, &[7]).unwrap();
+    group_0.register_node(7, &[7]).unwrap();
     assert_eq!(
         cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state,
         NodeState::Out

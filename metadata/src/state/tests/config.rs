@@ -16,7 +16,7 @@ use tenfour_types::limits::{
 use tenfour_types::{BucketName, ConfigVersion, Level};
 
 const DONE_REPLY: ClusterReply = Ok(ClusterSuccess::Done);
-const OWNER_SETTINGS_FULL: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
+const OWNER_SETTINGS_FULL_REPLY: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
     limit_bytes: OWNER_SETTINGS_BYTES_MAX,
 });
 
@@ -48,15 +48,26 @@ fn try_create_bucket(
     }
 }
 
-fn create_buckets(group_0: &mut GroupZero, bucket_count: usize, owner: &str) -> Vec<BucketId> {
+fn create_buckets(
+    group_0: &mut GroupZero,
+    bucket_count: usize,
+    owner_access_key: &str,
+) -> Vec<BucketId> {
     (0..bucket_count)
-        .map(|number| try_create_bucket(group_0, &format!("{owner}-{number}"), owner).unwrap())
+        .map(|number| {
+            try_create_bucket(
+                group_0,
+                &format!("{owner_access_key}-{number}"),
+                owner_access_key,
+            )
+            .unwrap()
+        })
         .collect()
 }
 
 fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
     let Ok(ClusterSuccess::Closing {
-        deletion_attempt: round,
+        deletion_attempt: attempt_number,
     }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
@@ -64,7 +75,7 @@ fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
     group_0
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
-            deletion_attempt: round,
+            deletion_attempt: attempt_number,
             is_empty: true,
         })
         .unwrap();
@@ -127,7 +138,7 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     );
     assert_eq!(
         set_bucket_document(&mut group_0, team_bucket_ids[64], "cors", 10),
-        OWNER_SETTINGS_FULL
+        OWNER_SETTINGS_FULL_REPLY
     );
 
     assert_eq!(
@@ -171,7 +182,7 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
             "lifecycle",
             large_document_bytes + 1
         ),
-        OWNER_SETTINGS_FULL
+        OWNER_SETTINGS_FULL_REPLY
     );
     assert_eq!(
         set_bucket_document(
@@ -193,7 +204,7 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     );
     assert_eq!(
         set_bucket_document(&mut group_0, team_bucket_ids[2], "cors", 11),
-        OWNER_SETTINGS_FULL
+        OWNER_SETTINGS_FULL_REPLY
     );
     assert_eq!(
         set_bucket_document(&mut group_0, team_bucket_ids[2], "cors", 10),
@@ -217,9 +228,14 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE_REPLY
     );
     put_user(&mut group_0, "team").unwrap();
-    let new_bucket = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
+    let new_bucket_id = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
     assert_eq!(
-        set_bucket_document(&mut group_0, new_bucket, "lifecycle", large_document_bytes),
+        set_bucket_document(
+            &mut group_0,
+            new_bucket_id,
+            "lifecycle",
+            large_document_bytes
+        ),
         DONE_REPLY
     );
 }
@@ -233,12 +249,12 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
         Some("buckets=20"),
     )
     .unwrap();
-    let buckets = create_buckets(&mut group_0, 20, "root");
+    let bucket_ids = create_buckets(&mut group_0, 20, "root");
     assert_eq!(
-        set_bucket_document(&mut group_0, buckets[0], "lifecycle", 300 << 10),
+        set_bucket_document(&mut group_0, bucket_ids[0], "lifecycle", 300 << 10),
         Err(ClusterRejection::ConfigTooLarge)
     );
-    let replies: Vec<_> = buckets
+    let replies: Vec<_> = bucket_ids
         .iter()
         .map(|bucket| set_bucket_document(&mut group_0, *bucket, "lifecycle", 200 << 10))
         .collect();
@@ -266,14 +282,14 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
         .run(ClusterCommand::RaiseLevel { level: Level(4) })
         .unwrap();
     assert_eq!(
-        set_bucket_document(&mut group_0, buckets[19], "lifecycle", 300 << 10),
+        set_bucket_document(&mut group_0, bucket_ids[19], "lifecycle", 300 << 10),
         DONE_REPLY
     );
     assert_eq!(
         try_create_bucket(&mut group_0, "more", "root"),
         Err(ClusterRejection::TooManyBuckets)
     );
-    remove_bucket(&mut group_0, buckets[0]);
+    remove_bucket(&mut group_0, bucket_ids[0]);
     assert!(try_create_bucket(&mut group_0, "more", "root").is_ok());
     let entry_count = rows::get::<u64>(
         &group_0.table,
@@ -307,7 +323,7 @@ fn quota_can_raise_bucket_limit() {
 #[test]
 fn full_config_rejects_new_entries_but_allows_changing_existing_ones() {
     let mut group_0 = GroupZero::new();
-    let bucket = create_buckets(&mut group_0, 1, "root")[0];
+    let bucket_id = create_buckets(&mut group_0, 1, "root")[0];
     set_identity_document(&mut group_0, "user/a", Some("old")).unwrap();
     rows::put(
         &mut group_0.table,
@@ -339,7 +355,7 @@ fn full_config_rejects_new_entries_but_allows_changing_existing_ones() {
     );
     assert_eq!(put_user(&mut group_0, "new"), DONE_REPLY);
     assert_eq!(
-        set_bucket_document(&mut group_0, bucket, "policy", 100),
+        set_bucket_document(&mut group_0, bucket_id, "policy", 100),
         DONE_REPLY
     );
 }
@@ -350,11 +366,11 @@ fn incremental_updates_reproduce_current_config() {
     for name in ["admin", "team"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let buckets = create_buckets(&mut group_0, 3, "team");
+    let bucket_ids = create_buckets(&mut group_0, 3, "team");
     type ConfigChangeCase<'a> = (&'a dyn Fn(&mut GroupZero), usize);
     let cases: [ConfigChangeCase<'_>; 7] = [
         (
-            &|group_0| drop(set_bucket_document(group_0, buckets[0], "policy", 100)),
+            &|group_0| drop(set_bucket_document(group_0, bucket_ids[0], "policy", 100)),
             1,
         ),
         (
@@ -368,7 +384,7 @@ fn incremental_updates_reproduce_current_config() {
             1,
         ),
         (&|group_0| drop(put_user(group_0, "other")), 1),
-        (&|group_0| remove_bucket(group_0, buckets[0]), 2),
+        (&|group_0| remove_bucket(group_0, bucket_ids[0]), 2),
         (
             &|group_0| {
                 drop(group_0.run(ClusterCommand::RemoveUser {

@@ -1,7 +1,7 @@
 //! Tests of S3 event notifications. Each notification target, such as a webhook, has its own
 //! backlog of undelivered events.
 
-use super::{BUCKET, Replica, id, key, manifest, stripes};
+use super::{BUCKET, Replica, id, key, manifest, stripes_with_extents};
 use tenfour_metadata_client::api::index::{
     DeleteConditions, EventBacklog, EventKind, EventNotification, EventPage, IndexCommand,
     IndexQuery, IndexResponse, NewVersion, Precondition,
@@ -12,11 +12,11 @@ fn new_version_with_notification(target_name: &str, kind: EventKind) -> NewVersi
     let notification = EventNotification {
         kind,
         user: "alice".into(),
-        address: "127.0.0.1".into(),
+        client_address: "127.0.0.1".into(),
         request_id: "7".into(),
         timestamp_ms: 5,
-        bucket: "photos".into(),
-        owner: "alice".into(),
+        bucket_name: "photos".into(),
+        bucket_owner: "alice".into(),
         rule_id: "all".into(),
         target_name: target_name.into(),
     };
@@ -28,9 +28,14 @@ fn new_version_with_notification(target_name: &str, kind: EventKind) -> NewVersi
     }
 }
 
-fn put_with_notification(replica: &mut Replica, sequence: u64, key_name: &str, target_name: &str) {
-    let command_id = id(1, sequence);
-    let (stripes, extents) = stripes(command_id, 10);
+fn put_with_notification(
+    replica: &mut Replica,
+    command_sequence: u64,
+    key_name: &str,
+    target_name: &str,
+) {
+    let command_id = id(1, command_sequence);
+    let (stripes, extents) = stripes_with_extents(command_id, 10);
     let manifest = manifest(command_id, 10, super::etag(1), Body::Extents(extents));
     let (precondition, new_version) = (
         Precondition::None,
@@ -81,14 +86,14 @@ fn remove_events(
 #[test]
 fn events_are_queued_per_target_in_commit_order() {
     let mut replica = Replica::new();
-    for (sequence, (name, target)) in (1..).zip([
+    for (sequence, (key_name, target_name)) in (1..).zip([
         ("a", "one"),
         ("b", "two"),
         ("a", "one"),
         ("c", "on"),
         ("a", "one"),
     ]) {
-        put_with_notification(&mut replica, sequence, name, target);
+        put_with_notification(&mut replica, sequence, key_name, target_name);
     }
     let event_numbers = |page: EventPage| {
         page.events

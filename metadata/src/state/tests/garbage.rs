@@ -19,7 +19,7 @@ fn stripe_id(lease_id: u64, counter: u64) -> StripeId {
     }
 }
 
-fn stripe_states(replica: &Replica, stripe_ids: &[StripeId]) -> Vec<StripeState> {
+fn query_stripe_states(replica: &Replica, stripe_ids: &[StripeId]) -> Vec<StripeState> {
     match replica.query(&IndexQuery::StripeStates {
         stripes: stripe_ids.to_vec(),
     }) {
@@ -44,12 +44,12 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         overrides: vec![shard_override],
     };
     assert_eq!(
-        stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
+        query_stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
         [StripeState::Undecided, StripeState::Undecided]
     );
     replica.run_command(id(1, 3), put).unwrap();
     assert_eq!(
-        stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
+        query_stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
         [referenced_state.clone(), StripeState::Undecided]
     );
 
@@ -66,7 +66,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     ];
     let (undecided_state, garbage_state) = (StripeState::Undecided, StripeState::Garbage);
     assert_eq!(
-        stripe_states(&replica, &stripe_ids),
+        query_stripe_states(&replica, &stripe_ids),
         [
             referenced_state.clone(),
             garbage_state.clone(),
@@ -107,12 +107,12 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     // A deleted object's stripe row stays for as long as the object may have readers.
     replica.run_command(id(1, 6), delete_command("k")).unwrap();
     assert_eq!(
-        stripe_states(&replica, &[stripe_id(1, 3000)]),
+        query_stripe_states(&replica, &[stripe_id(1, 3000)]),
         [referenced_state]
     );
     replica.drain_release_queue();
     assert_eq!(
-        stripe_states(&replica, &[stripe_id(1, 3000)]),
+        query_stripe_states(&replica, &[stripe_id(1, 3000)]),
         [garbage_state]
     );
 }
@@ -138,7 +138,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
         stripe_id(3, 1),
     ];
     assert_eq!(
-        stripe_states(&replica, &stripe_ids),
+        query_stripe_states(&replica, &stripe_ids),
         [
             referenced_state,
             StripeState::Garbage,
@@ -151,7 +151,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
         ..stripe_id(1, 1)
     };
     assert_eq!(
-        stripe_states(&replica, &[other_group_stripe]),
+        query_stripe_states(&replica, &[other_group_stripe]),
         [StripeState::Unknown],
         "a stripe of another metadata group should be reported as unknown"
     );
@@ -162,7 +162,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
     }
     replica.drain_release_queue();
     assert_eq!(
-        stripe_states(
+        query_stripe_states(
             &replica,
             &[stripe_id(3, 1), stripe_id(1, 1), stripe_id(2, 1)]
         ),
@@ -173,7 +173,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
         ]
     );
     assert_eq!(
-        stripe_states(&replica, &[stripe_id(200, 1)]),
+        query_stripe_states(&replica, &[stripe_id(200, 1)]),
         [StripeState::Unknown]
     );
 }
@@ -185,13 +185,13 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
         |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
     assert_eq!(load_state_mark(&group_0), None);
     let [first_mark, second_mark, authoritative_first_mark] = [(1, false), (2, false), (1, true)]
-        .map(|(mark, adopts_all)| StateMark {
-            id: mark,
-            adopts_all_shards: adopts_all,
+        .map(|(mark_id, adopts_all_shards)| StateMark {
+            id: mark_id,
+            adopts_all_shards,
         });
-    let mut set_mark = |expected_mark, state_mark| {
+    let mut set_mark = |expected_mark_id, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
-            expected_mark,
+            expected_mark: expected_mark_id,
             state_mark,
         })
     };

@@ -9,13 +9,13 @@ use crate::state::{cluster_map, removed_ids};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
 use tenfour_metadata_client::api::index::{IndexRejection, SlotMove};
-use tenfour_placement::{ClusterMap, DiskState, NodeState, diff, next_moves};
+use tenfour_placement::{ClusterMap, DiskState, NodeState, moves_between, next_moves};
 use tenfour_types::{DiskId, NodeId, ShardIndex};
 
 fn cluster_with_fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
-    for node in 1..=14 {
-        group_0.register(node, &[node]).unwrap();
+    for node_id in 1..=14 {
+        group_0.register_node(node_id, &[node_id]).unwrap();
     }
     group_0
         .run(ClusterCommand::BuildPlacementGroups { count: Some(64) })
@@ -45,12 +45,12 @@ fn complete_all_slot_moves(group_0: &mut GroupZero) {
             .flat_map(|(group_id, placement_group)| {
                 ShardIndex::all()
                     .zip(&placement_group.slots)
-                    .map(move |(index, slot)| (group_id, index, slot))
+                    .map(move |(shard_index, slot)| (group_id, shard_index, slot))
             });
         let moving_slots =
             slots.filter(|(_, _, slot)| slot.disk == disk && !slot.sources.is_empty());
         let slots = moving_slots
-            .map(|(group, index, _)| (group, index))
+            .map(|(group_id, shard_index, _)| (group_id, shard_index))
             .collect();
         group_0
             .run(ClusterCommand::SlotsRepaired {
@@ -74,8 +74,8 @@ fn rebalance_and_count_moves(group_0: &mut GroupZero) -> usize {
             .iter()
             .map(|slot_move| SlotMove {
                 placement_group: slot_move.group_id,
-                index: slot_move.index,
-                from: slot_move.from,
+                shard_index: slot_move.index,
+                source_disk: slot_move.from,
                 destination_disk: slot_move.to_disk,
             })
             .collect();
@@ -97,8 +97,8 @@ fn rebalance_and_count_moves(group_0: &mut GroupZero) -> usize {
 fn new_nodes_get_slots_only_after_admission() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let map_before = load_map(&group_0);
-    group_0.register(15, &[15]).unwrap();
-    group_0.register(16, &[16]).unwrap();
+    group_0.register_node(15, &[15]).unwrap();
+    group_0.register_node(16, &[16]).unwrap();
     assert_eq!(load_map(&group_0).groups, map_before.groups);
     assert_eq!(
         rebalance_and_count_moves(&mut group_0),
@@ -133,23 +133,23 @@ fn new_nodes_get_slots_only_after_admission() {
 #[test]
 fn stale_or_invalid_slot_move_has_no_effect() {
     let mut group_0 = cluster_with_fourteen_nodes();
-    group_0.register(15, &[15]).unwrap();
-    group_0.register(16, &[16]).unwrap();
+    group_0.register_node(15, &[15]).unwrap();
+    group_0.register_node(16, &[16]).unwrap();
     group_0
         .run(ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(15)],
         })
         .unwrap();
     let map_before = load_map(&group_0);
-    let (group, index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
+    let (group_id, index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
     let source_disk = map_before.groups[0].slots[0].disk;
-    let move_command = |epoch, from, new_disk| ClusterCommand::MoveSlots {
+    let move_command = |epoch, from, new_disk_id| ClusterCommand::MoveSlots {
         epoch,
         moves: vec![SlotMove {
-            placement_group: group,
-            index,
-            from,
-            destination_disk: DiskId(new_disk),
+            placement_group: group_id,
+            shard_index: index,
+            source_disk: from,
+            destination_disk: DiskId(new_disk_id),
         }],
     };
     assert_eq!(
@@ -190,7 +190,7 @@ fn stale_or_invalid_slot_move_has_no_effect() {
 #[test]
 fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
     let mut group_0 = cluster_with_fourteen_nodes();
-    group_0.register(15, &[15]).unwrap();
+    group_0.register_node(15, &[15]).unwrap();
     group_0
         .run(ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(15)],
@@ -237,14 +237,14 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
         Err(ClusterRejection::NoSuchNode)
     );
     assert_eq!(
-        group_0.register(5, &[77]),
+        group_0.register_node(5, &[77]),
         Err(ClusterRejection::IdWasRemoved)
     );
     assert_eq!(
-        group_0.register(77, &[5]),
+        group_0.register_node(77, &[5]),
         Err(ClusterRejection::IdWasRemoved)
     );
-    assert!(group_0.register(77, &[77]).is_ok());
+    assert!(group_0.register_node(77, &[77]).is_ok());
     assert_eq!(
         removed_ids(&group_0.table).unwrap(),
         (vec![NodeId(5)], vec![DiskId(5)])
@@ -254,8 +254,8 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
 #[test]
 fn drain_can_be_cancelled_and_last_node_cannot_drain() {
     let mut group_0 = GroupZero::new();
-    group_0.register(1, &[1, 2]).unwrap();
-    group_0.register(2, &[3]).unwrap();
+    group_0.register_node(1, &[1, 2]).unwrap();
+    group_0.register_node(2, &[3]).unwrap();
     group_0
         .run(ClusterCommand::BuildPlacementGroups { count: Some(8) })
         .unwrap();
@@ -279,10 +279,10 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
 #[test]
 fn replacement_node_takes_over_only_the_old_nodes_slots() {
     let mut group_0 = cluster_with_fourteen_nodes();
-    group_0.register(15, &[15, 16]).unwrap();
-    let replace_command = |old_node, new_node| ClusterCommand::ReplaceNode {
-        from: NodeId(old_node),
-        to: NodeId(new_node),
+    group_0.register_node(15, &[15, 16]).unwrap();
+    let replace_command = |old_node_id, new_node_id| ClusterCommand::ReplaceNode {
+        old_node: NodeId(old_node_id),
+        new_node: NodeId(new_node_id),
     };
     assert_eq!(
         group_0.run(replace_command(5, 6)),
@@ -291,10 +291,17 @@ fn replacement_node_takes_over_only_the_old_nodes_slots() {
     let map_before = load_map(&group_0);
     group_0.run(replace_command(5, 15)).unwrap();
     let map_after = load_map(&group_0);
-    let moves = diff(&map_before.groups, &map_after.groups);
-    assert_eq!((moves.len(), count_slots_on_disk(&map_after, 5)), (64, 0));
-    assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(5)
-        && map_after.node_of(slot_move.to_disk) == Some(NodeId(15))));
+    let slot_moves = moves_between(&map_before.groups, &map_after.groups);
+    assert_eq!(
+        (slot_moves.len(), count_slots_on_disk(&map_after, 5)),
+        (64, 0)
+    );
+    assert!(
+        slot_moves
+            .iter()
+            .all(|slot_move| slot_move.from == DiskId(5)
+                && map_after.node_of(slot_move.to_disk) == Some(NodeId(15)))
+    );
     assert_eq!(
         (
             count_slots_on_disk(&map_after, 15),
@@ -325,7 +332,10 @@ fn unrepaired_slots_return_to_readmitted_node() {
     group_0.run(set_state_command(NodeState::Out)).unwrap();
     assert_eq!(count_slots_on_disk(&load_map(&group_0), 5), 0);
     group_0.run(set_state_command(NodeState::Up)).unwrap();
-    assert_eq!(diff(&map_before.groups, &load_map(&group_0).groups), []);
+    assert_eq!(
+        moves_between(&map_before.groups, &load_map(&group_0).groups),
+        []
+    );
     complete_all_slot_moves(&mut group_0);
     assert_eq!(rebalance_and_count_moves(&mut group_0), 0);
 }
@@ -342,12 +352,12 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     else {
         panic!()
     };
-    group_0.register(15, &[15]).unwrap();
+    group_0.register_node(15, &[15]).unwrap();
     let old_epoch = load_map(&group_0).epoch;
     group_0
         .run(ClusterCommand::ReplaceNode {
-            from: NodeId(5),
-            to: NodeId(15),
+            old_node: NodeId(5),
+            new_node: NodeId(15),
         })
         .unwrap();
     let close_command = ClusterCommand::CloseNodeToWrites { node: NodeId(5) };
@@ -358,14 +368,14 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     complete_all_slot_moves(&mut group_0);
     let current_epoch = load_map(&group_0).epoch;
     group_0.deliver_pending_fences(GROUP, &mut replica);
-    let config_version = GroupHead::load(&replica.table).unwrap().config;
+    let config_version = GroupHead::load(&replica.table).unwrap().config_version;
     let put_at_epoch = |replica: &mut Replica, sequence, epoch| {
         let mut put = put_envelope(CommandId { lease, sequence }, "k", 5, etag(1));
-        put.config = config_version;
+        put.config_version = config_version;
         if let IndexCommand::PutObject { stripes, .. } = &mut put.command {
             stripes[0].epoch = epoch;
         }
-        replica.apply(&put)
+        replica.apply_envelope(&put)
     };
     assert!(
         put_at_epoch(&mut replica, 1, old_epoch).is_ok(),

@@ -18,10 +18,12 @@ struct SingleKeyFixture {
     next_sequence: u64,
 }
 
-fn imported_id(sort_order: u64) -> VersionId {
+fn imported_id(version_sequence: u64) -> VersionId {
     VersionId::imported(
-        sort_order,
-        format!("foreign-version-{sort_order}").parse().unwrap(),
+        version_sequence,
+        format!("foreign-version-{version_sequence}")
+            .parse()
+            .unwrap(),
     )
 }
 
@@ -73,7 +75,7 @@ impl SingleKeyFixture {
         })
     }
 
-    fn change(&mut self, change: AttributeChange) -> IndexReply {
+    fn change_attributes(&mut self, change: AttributeChange) -> IndexReply {
         self.run(IndexCommand::ChangeAttributes {
             bucket: BUCKET,
             key: key("k"),
@@ -85,7 +87,7 @@ impl SingleKeyFixture {
 
     /// Deletes `version`, or adds a delete marker if it is `None`. Returns the id of the deleted
     /// version or the new marker.
-    fn delete(&mut self, version: Option<VersionRef>) -> Option<VersionId> {
+    fn delete_version(&mut self, version: Option<VersionRef>) -> Option<VersionId> {
         let marker_params = NewVersion {
             versioning: Versioning::Enabled,
             nonce: 7,
@@ -101,16 +103,16 @@ impl SingleKeyFixture {
             bypass_governance: false,
         };
         match self.run(command) {
-            Ok(IndexSuccess::VersionDeleted { version_id: id, .. }) => id,
+            Ok(IndexSuccess::VersionDeleted { version_id, .. }) => version_id,
             other => panic!("{other:?}"),
         }
     }
 
     /// Lists one version at a time, using the client-visible version ids as pagination markers.
     fn list_version_ids(&self) -> Vec<VersionId> {
-        let mut ids: Vec<VersionId> = Vec::new();
+        let mut version_ids: Vec<VersionId> = Vec::new();
         loop {
-            let after = ids
+            let after = version_ids
                 .last()
                 .map(|id| ("k".to_owned(), Some(id.to_string().parse().unwrap())));
             let request = VersionsRequest {
@@ -126,10 +128,10 @@ impl SingleKeyFixture {
                 unreachable!()
             };
             let Some(VersionListEntry::Version(entry)) = page.entries.first() else {
-                return ids;
+                return version_ids;
             };
-            assert_eq!(entry.is_latest, ids.is_empty());
-            ids.push(entry.attributes.id);
+            assert_eq!(entry.is_latest, version_ids.is_empty());
+            version_ids.push(entry.attributes.id);
         }
     }
 }
@@ -139,10 +141,10 @@ fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
     for insertion_order in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
         let mut fixture = SingleKeyFixture::new();
         fixture.replica.backfill_usage(100);
-        for order in insertion_order {
+        for version_sequence in insertion_order {
             assert_eq!(
-                fixture.insert_imported_version(imported_id(order)),
-                Ok(IndexSuccess::Version(imported_id(order)))
+                fixture.insert_imported_version(imported_id(version_sequence)),
+                Ok(IndexSuccess::Version(imported_id(version_sequence)))
             );
         }
         assert_eq!(
@@ -151,10 +153,10 @@ fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
         );
         assert_eq!(fixture.list_version_ids(), [3, 2, 1].map(imported_id));
         assert!(is_usage_consistent(&fixture.replica.table).unwrap());
-        for order in insertion_order {
+        for version_sequence in insertion_order {
             assert_eq!(
-                fixture.delete(Some(imported_id(order).to_ref())),
-                Some(imported_id(order))
+                fixture.delete_version(Some(imported_id(version_sequence).to_ref())),
+                Some(imported_id(version_sequence))
             );
         }
         assert_eq!(fixture.replica.row_count(Space::Objects), 0);
@@ -164,7 +166,7 @@ fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
 #[test]
 fn delete_marker_from_client_stays_current_when_versions_are_imported_later() {
     let mut fixture = SingleKeyFixture::new();
-    let delete_marker_id = fixture.delete(None).unwrap();
+    let delete_marker_id = fixture.delete_version(None).unwrap();
     fixture
         .insert_imported_version(imported_id(u64::MAX))
         .unwrap();
@@ -172,25 +174,25 @@ fn delete_marker_from_client_stays_current_when_versions_are_imported_later() {
         fixture.list_version_ids(),
         [delete_marker_id, imported_id(u64::MAX)]
     );
-    assert_eq!(fixture.replica.object("k"), None);
+    assert_eq!(fixture.replica.object_version_and_size("k"), None);
 }
 
 #[test]
 fn imported_null_version_replaces_only_an_older_imported_null_version() {
-    let (mut fixture, null_version) = (SingleKeyFixture::new(), |order| {
-        VersionId::imported(order, ForeignId::NULL)
+    let (mut fixture, null_version_id) = (SingleKeyFixture::new(), |version_sequence| {
+        VersionId::imported(version_sequence, ForeignId::NULL)
     });
-    fixture.insert_imported_version(null_version(5)).unwrap();
+    fixture.insert_imported_version(null_version_id(5)).unwrap();
     assert_eq!(
-        fixture.insert_imported_version(null_version(4)),
+        fixture.insert_imported_version(null_version_id(4)),
         INSERT_REJECTED
     );
-    fixture.insert_imported_version(null_version(6)).unwrap();
-    assert_eq!(fixture.list_version_ids(), [null_version(6)]);
+    fixture.insert_imported_version(null_version_id(6)).unwrap();
+    assert_eq!(fixture.list_version_ids(), [null_version_id(6)]);
     let put = fixture.next_put_command();
     fixture.run(put).unwrap();
     assert_eq!(
-        fixture.insert_imported_version(null_version(7)),
+        fixture.insert_imported_version(null_version_id(7)),
         INSERT_REJECTED
     );
 }
@@ -211,10 +213,12 @@ fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
         precondition: Precondition::Absent,
     };
     assert!(fixture.run(conditional_delete).is_err());
-    assert_eq!(fixture.delete(Some(imported_id(9).to_ref())), None);
+    assert_eq!(fixture.delete_version(Some(imported_id(9).to_ref())), None);
     fixture.insert_imported_version(imported_id(2)).unwrap();
 
-    fixture.delete(Some(imported_id(2).to_ref())).unwrap();
+    fixture
+        .delete_version(Some(imported_id(2).to_ref()))
+        .unwrap();
     assert_eq!(
         fixture.insert_imported_version(imported_id(2)),
         INSERT_REJECTED
@@ -244,26 +248,36 @@ fn import_updates_attributes_only_until_a_client_changes_them() {
         })
         .unwrap();
     for legal_hold in [true, false] {
-        fixture.change(imported_attributes(legal_hold)).unwrap();
+        fixture
+            .change_attributes(imported_attributes(legal_hold))
+            .unwrap();
         let query = IndexQuery::Object {
             bucket: BUCKET,
             key: key("k"),
             range: None,
         };
-        let IndexResponse::Object(Some(view)) = fixture.replica.query(&query) else {
+        let IndexResponse::Object(Some(object_view)) = fixture.replica.query(&query) else {
             panic!("the object is missing");
         };
-        assert_eq!(view.attributes.legal_hold, legal_hold);
+        assert_eq!(object_view.attributes.legal_hold, legal_hold);
     }
-    fixture.change(AttributeChange::LegalHold(true)).unwrap();
-    assert_eq!(fixture.change(imported_attributes(false)), rejected_reply);
+    fixture
+        .change_attributes(AttributeChange::LegalHold(true))
+        .unwrap();
+    assert_eq!(
+        fixture.change_attributes(imported_attributes(false)),
+        rejected_reply
+    );
     // New versions of the key are still imported.
     fixture.insert_imported_version(imported_id(2)).unwrap();
 
     let mut fixture = SingleKeyFixture::new();
     let put = fixture.next_put_command();
     fixture.run(put).unwrap();
-    assert_eq!(fixture.change(imported_attributes(true)), rejected_reply);
+    assert_eq!(
+        fixture.change_attributes(imported_attributes(true)),
+        rejected_reply
+    );
 }
 
 #[test]

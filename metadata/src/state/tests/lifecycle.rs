@@ -22,26 +22,27 @@ fn lifecycle_scan_progress_never_moves_backwards() {
             other => panic!("{other:?}"),
         }
     };
-    let cursor_at =
-        |name: &str| Some(ObjectKey::new(name).expect("the test's object key should be valid"));
+    let cursor_at = |key_name: &str| {
+        Some(ObjectKey::new(key_name).expect("the test's object key should be valid"))
+    };
     let started_scan = LifecycleScanProgress {
         midnight_ms: 5,
         bucket: BUCKET,
-        after: cursor_at("b"),
+        after_key: cursor_at("b"),
         ..Default::default()
     };
     assert_eq!(record_progress(&started_scan), started_scan);
     assert_eq!(
         record_progress(&LifecycleScanProgress {
-            after: cursor_at("a"),
-            rows: 9,
+            after_key: cursor_at("a"),
+            scanned_count: 9,
             ..started_scan.clone()
         }),
         started_scan
     );
     let finished_scan = LifecycleScanProgress {
         is_done: true,
-        after: None,
+        after_key: None,
         ..started_scan.clone()
     };
     assert_eq!(
@@ -86,7 +87,7 @@ fn version_that_became_current_again_is_not_expired_as_noncurrent() {
         };
     let mut commit_version = |sequence, command| match replica.run_command(id(1, sequence), command)
     {
-        Ok(IndexSuccess::Version(version)) => version,
+        Ok(IndexSuccess::Version(version_id)) => version_id,
         other => panic!("{other:?}"),
     };
     let [first_version_id, second_version_id] =
@@ -117,5 +118,5 @@ fn version_that_became_current_again_is_not_expired_as_noncurrent() {
         replica.run_command(id(1, 5), delete_version_command(first_version_id, true)),
         Err(IndexRejection::PreconditionFailed)
     );
-    assert!(replica.object("k").is_some());
+    assert!(replica.object_version_and_size("k").is_some());
 }

@@ -40,8 +40,8 @@ fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>
         } else {
             key_after_prefix.find(delimiter)
         };
-        Some(delimiter_position.map_or(key.clone(), |index| {
-            key[..request.prefix.len() + index + delimiter.len()].to_owned()
+        Some(delimiter_position.map_or(key.clone(), |position| {
+            key[..request.prefix.len() + position + delimiter.len()].to_owned()
         }))
     };
     let entries: BTreeSet<String> = keys.iter().filter_map(to_listing_entry).collect();
@@ -110,7 +110,7 @@ proptest! {
 pub(super) struct CountingTable<'a> {
     pub(super) table: &'a MemoryTable,
     pub(super) seek_count: Cell<usize>,
-    pub(super) rows: Cell<usize>,
+    pub(super) visited_row_count: Cell<usize>,
 }
 
 impl Table for CountingTable<'_> {
@@ -126,7 +126,7 @@ impl Table for CountingTable<'_> {
     ) -> Result<(), TableError> {
         self.seek_count.set(self.seek_count.get() + 1);
         self.table.scan(space, start, &mut |key, value| {
-            self.rows.set(self.rows.get() + 1);
+            self.visited_row_count.set(self.visited_row_count.get() + 1);
             visit(key, value)
         })
     }
@@ -141,7 +141,7 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     let counting_table = CountingTable {
         table: &table,
         seek_count: Cell::new(0),
-        rows: Cell::new(0),
+        visited_row_count: Cell::new(0),
     };
     let request = ListRequest {
         bucket: BUCKET,
@@ -158,14 +158,16 @@ fn delimited_listing_costs_one_seek_per_prefix() {
         counting_table.seek_count.get()
     );
     assert!(
-        counting_table.rows.get() <= 12,
+        counting_table.visited_row_count.get() <= 12,
         "listing 10 common prefixes read {} rows",
-        counting_table.rows.get()
+        counting_table.visited_row_count.get()
     );
 
     // Listing a page of keys reads one more row than it returns.
-    let (seek_count, visited_row_count) =
-        (counting_table.seek_count.take(), counting_table.rows.take());
+    let (seek_count, visited_row_count) = (
+        counting_table.seek_count.take(),
+        counting_table.visited_row_count.take(),
+    );
     assert!(seek_count > 0 && visited_row_count > 0);
     let request = ListRequest {
         prefix: "p3/".into(),
@@ -174,14 +176,14 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     };
     let page = query_list_page(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (1000, true));
-    assert!(counting_table.seek_count.get() <= 4 && counting_table.rows.get() <= 1001);
+    assert!(counting_table.seek_count.get() <= 4 && counting_table.visited_row_count.get() <= 1001);
 }
 
 #[test]
 fn listing_entry_matches_object_manifest() {
     let mut replica = Replica::new();
     replica
-        .apply(&put_envelope(id(1, 1), "k", 300, etag(9)))
+        .apply_envelope(&put_envelope(id(1, 1), "k", 300, etag(9)))
         .unwrap();
     let request = ListRequest {
         bucket: BUCKET,

@@ -18,7 +18,7 @@ fn current_locations(group_0: &GroupZero) -> GroupLocations {
 fn move_command(group_id: u16, from_replica: u64, to_replica: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup {
         group: MetaGroupId(group_id),
-        from: from_replica,
+        source_replica: from_replica,
         destination_replica: to_replica,
     }
 }
@@ -67,7 +67,7 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         .unwrap();
     let current_move = GroupMove {
         group: GROUP,
-        from: 1,
+        source_replica: 1,
         destination_replica: 4,
         is_cancelled: false,
     };
@@ -82,7 +82,7 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         .run(location_report_command(1, &[1, 2, 3], 7))
         .unwrap();
     assert_eq!(
-        current_locations(&group_0).groups[&GROUP].replicas,
+        current_locations(&group_0).groups[&GROUP].voter_ids,
         BTreeSet::from([2, 3, 4])
     );
 
@@ -156,7 +156,7 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     group_0
         .run(ClusterCommand::SplitDone { child_group })
         .unwrap();
-    assert_eq!(load_splits(&group_0.table).unwrap().current, None);
+    assert_eq!(load_splits(&group_0.table).unwrap().current_split, None);
     group_0.run(move_command(3, 2, 5)).unwrap();
 
     // A restore clears the locations, which means that every replica hosts all groups.

@@ -70,7 +70,11 @@ pub(super) fn etag(seed: u64) -> ETag {
 /// Builds a stripe row, and an extent that covers the whole stripe. `stripe_number` distinguishes
 /// the stripes of one command. The stripe id's counter is `command_id.sequence * 1000 +
 /// stripe_number`.
-pub(super) fn stripe(command_id: CommandId, stripe_number: u64, bytes: u32) -> (StripeRow, Extent) {
+pub(super) fn stripe_with_extent(
+    command_id: CommandId,
+    stripe_number: u64,
+    data_bytes: u32,
+) -> (StripeRow, Extent) {
     let stripe_id = StripeId {
         meta_group: GROUP,
         lease: command_id.lease,
@@ -80,7 +84,7 @@ pub(super) fn stripe(command_id: CommandId, stripe_number: u64, bytes: u32) -> (
         id: stripe_id,
         group: PlacementGroupId(0),
         epoch: Epoch(1),
-        data_bytes: bytes,
+        data_bytes,
         live_bytes: 0,
         digests: [Digest([7; 16]); 14],
         overrides: Vec::new(),
@@ -90,19 +94,22 @@ pub(super) fn stripe(command_id: CommandId, stripe_number: u64, bytes: u32) -> (
         Extent {
             stripe: stripe_id,
             offset: 0,
-            bytes,
+            bytes: data_bytes,
         },
     )
 }
 
 /// Builds enough stripes to hold `bytes` bytes.
-pub(super) fn stripes(command_id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
+pub(super) fn stripes_with_extents(
+    command_id: CommandId,
+    bytes: u64,
+) -> (Vec<StripeRow>, Vec<Extent>) {
     let stripe_bytes = 10 * MIB;
     let stripe_lengths = (0..bytes.div_ceil(stripe_bytes))
         .map(|index| (bytes - index * stripe_bytes).min(stripe_bytes) as u32);
     stripe_lengths
         .enumerate()
-        .map(|(stripe_number, bytes)| stripe(command_id, stripe_number as u64, bytes))
+        .map(|(stripe_number, bytes)| stripe_with_extent(command_id, stripe_number as u64, bytes))
         .unzip()
 }
 
@@ -131,7 +138,7 @@ pub(super) fn put_command(
     object_etag: ETag,
     precondition: Precondition,
 ) -> IndexCommand {
-    let (stripes, extents) = stripes(command_id, size);
+    let (stripes, extents) = stripes_with_extents(command_id, size);
     let manifest = manifest(command_id, size, object_etag, Body::Extents(extents));
     IndexCommand::PutObject {
         bucket: BUCKET,
@@ -154,17 +161,17 @@ pub(super) fn put_envelope(
     )
 }
 
-pub(super) fn part_command(
+pub(super) fn put_part_command(
     command_id: CommandId,
     key_name: &str,
-    upload_id: UploadId,
+    upload: UploadId,
     part_number: u32,
     size: u64,
 ) -> IndexCommand {
-    let (stripes, extents) = stripes(command_id, size);
+    let (stripes, extents) = stripes_with_extents(command_id, size);
     let part = Part {
         number: part_number,
-        version: command_id,
+        command_id,
         size,
         etag: etag(0),
         checksums: Vec::new(),
@@ -174,16 +181,16 @@ pub(super) fn part_command(
     IndexCommand::PutPart {
         bucket: BUCKET,
         key: key(key_name),
-        upload: upload_id,
+        upload,
         part,
         stripes,
     }
 }
 
-pub(super) fn complete_command(
+pub(super) fn complete_upload_command(
     command_id: CommandId,
     key_name: &str,
-    upload_id: UploadId,
+    upload: UploadId,
     listed_parts: &[(u32, CommandId, u64)],
 ) -> IndexCommand {
     let part_refs = listed_parts
@@ -204,14 +211,14 @@ pub(super) fn complete_command(
         size,
         object_etag,
         Body::Parts {
-            upload: upload_id,
+            upload,
             parts: part_refs,
         },
     );
     IndexCommand::CompleteUpload {
         bucket: BUCKET,
         key: key(key_name),
-        upload: upload_id,
+        upload,
         precondition: Precondition::None,
         manifest,
     }
@@ -247,12 +254,14 @@ pub(super) fn repack_command(
         key: key(key_name),
         range: Some((0, u64::MAX)),
     };
-    let IndexResponse::Object(view) = replica.query(&query) else {
+    let IndexResponse::Object(object_view) = replica.query(&query) else {
         panic!("unexpected response type")
     };
-    let segments = view.map(|view| view.segments).unwrap_or_default();
+    let segments = object_view
+        .map(|object_view| object_view.segments)
+        .unwrap_or_default();
     let old_extents: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
-    let (stripes, new_extents) = stripes(
+    let (stripes, new_extents) = stripes_with_extents(
         command_id,
         old_extents
             .iter()
@@ -263,7 +272,7 @@ pub(super) fn repack_command(
         bucket: BUCKET,
         key: key(key_name),
         version: VersionRef::Null,
-        from: old_extents,
+        old_extents,
         new_extents,
         stripes,
     }
@@ -272,7 +281,7 @@ pub(super) fn repack_command(
 pub(super) fn envelope(command_id: CommandId, command: IndexCommand) -> Envelope<IndexCommand> {
     Envelope {
         id: command_id,
-        config: ConfigVersion(0),
+        config_version: ConfigVersion(0),
         command,
     }
 }
@@ -302,7 +311,7 @@ impl Replica {
         replica
     }
 
-    pub(super) fn apply(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
+    pub(super) fn apply_envelope(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
         self.applied_index += 1;
         let mut overlay = Overlay::new(&self.table);
         let reply = apply_object_group_command(&mut overlay, self.applied_index, envelope).unwrap();
@@ -317,7 +326,7 @@ impl Replica {
         command_id: CommandId,
         command: IndexCommand,
     ) -> IndexReply {
-        self.apply(&envelope(command_id, command))
+        self.apply_envelope(&envelope(command_id, command))
     }
 
     pub(super) fn apply_fence(&mut self, fence: Fence) {
@@ -355,22 +364,22 @@ impl Replica {
 
     /// Returns the id of the command that wrote the current object, and the object's size. Asserts
     /// that the object's segments cover all of it, without gaps.
-    pub(super) fn object(&self, key_name: &str) -> Option<(CommandId, u64)> {
+    pub(super) fn object_version_and_size(&self, key_name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object {
             bucket: BUCKET,
             key: key(key_name),
             range: Some((0, u64::MAX)),
         };
-        let IndexResponse::Object(view) = self.query(&query) else {
+        let IndexResponse::Object(object_view) = self.query(&query) else {
             panic!("unexpected response type")
         };
-        let view = view?;
+        let object_view = object_view?;
         assert_eq!(
-            contiguous_segment_bytes(&view.segments),
-            view.manifest.size,
+            contiguous_segment_bytes(&object_view.segments),
+            object_view.manifest.size,
             "{key_name}: the segments should cover the whole object"
         );
-        Some((view.manifest.version, view.manifest.size))
+        Some((object_view.manifest.version, object_view.manifest.size))
     }
 
     /// Queries the segments of the object that command `put_command_id` wrote. Returns how many
@@ -380,7 +389,7 @@ impl Replica {
         let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
             bucket: BUCKET,
             key: key(key_name),
-            version: put_command_id,
+            version_command_id: put_command_id,
             range,
         }) else {
             panic!("unexpected response type")
@@ -432,9 +441,9 @@ impl Replica {
             if self.row_count(Space::ReleaseQueue) == 0 {
                 return;
             }
-            let log_index = self.applied_index;
+            let applied_index = self.applied_index;
             let is_lease_live: Vec<bool> = [1, 2]
-                .map(|lease| self.publish_watermark(lease, 0, log_index).is_ok())
+                .map(|lease_id| self.publish_watermark(lease_id, 0, applied_index).is_ok())
                 .to_vec();
             if !is_lease_live.contains(&true) {
                 // If both leases have ended, no watermark can be published. Apply a fence instead,

@@ -16,41 +16,41 @@ const OBJECT_KEYS: [&str; 4] = ["a", "a/b", "b", "ü"];
 pub(super) enum Op {
     Put {
         lease_id: u64,
-        name: usize,
+        key_index: usize,
         etag_seed: u64,
-        precondition: usize,
+        precondition_choice: usize,
     },
     Delete {
         lease_id: u64,
-        name: usize,
+        key_index: usize,
         etag_seed: u64,
-        precondition: usize,
+        precondition_choice: usize,
     },
     CreateUpload {
         lease_id: u64,
-        name: usize,
+        key_index: usize,
     },
     PutPart {
         lease_id: u64,
-        upload: usize,
-        number: u32,
+        upload_index_from_newest: usize,
+        part_number: u32,
         bytes: u64,
     },
     Complete {
         lease_id: u64,
-        upload: usize,
+        upload_index_from_newest: usize,
         leading_parts_to_skip: usize,
     },
     Abort {
         lease_id: u64,
-        upload: usize,
+        upload_index_from_newest: usize,
     },
     Repack {
         lease_id: u64,
-        name: usize,
+        key_index: usize,
     },
     ResendCommand {
-        command_age: usize,
+        command_index_from_newest: usize,
     },
     PublishWatermark {
         lease_id: u64,
@@ -69,25 +69,25 @@ pub(super) enum Op {
     },
 }
 
-pub(super) fn ops(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
-    let (lease, name, etag_seed, precondition) =
+pub(super) fn ops_strategy(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
+    let (lease_ids, name, etag_seed, precondition) =
         (1..3u64, 0..OBJECT_KEYS.len(), 0..3u64, 0..5usize);
     let upload = 0..4usize;
     let op = prop_oneof![
-        8 => (lease.clone(), name.clone(), etag_seed.clone(), precondition.clone())
-            .prop_map(|(lease, name, etag_seed, precondition)| Op::Put { lease_id: lease, name, etag_seed, precondition }),
-        4 => (lease.clone(), name.clone(), etag_seed, precondition)
-            .prop_map(|(lease, name, etag_seed, precondition)| Op::Delete { lease_id: lease, name, etag_seed, precondition }),
-        2 => (lease.clone(), name.clone()).prop_map(|(lease, name)| Op::CreateUpload { lease_id: lease, name }),
-        2 => (lease.clone(), name).prop_map(|(lease, name)| Op::Repack { lease_id: lease, name }),
-        6 => (lease.clone(), upload.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
-            .prop_map(|(lease, upload, number, bytes)| Op::PutPart { lease_id: lease, upload, number, bytes }),
-        3 => (lease.clone(), upload.clone(), 0..3usize)
-            .prop_map(|(lease, upload, skipped_parts)| Op::Complete { lease_id: lease, upload, leading_parts_to_skip: skipped_parts }),
-        1 => (lease.clone(), upload).prop_map(|(lease, upload)| Op::Abort { lease_id: lease, upload }),
-        8 => (0..64usize).prop_map(|age| Op::ResendCommand { command_age: age }),
-        4 => (lease, any::<bool>(), any::<bool>())
-            .prop_map(|(lease, advances_commands, advances_reads)| Op::PublishWatermark { lease_id: lease, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
+        8 => (lease_ids.clone(), name.clone(), etag_seed.clone(), precondition.clone())
+            .prop_map(|(lease_ids, name, etag_seed, precondition)| Op::Put { lease_id: lease_ids, key_index: name, etag_seed, precondition_choice: precondition }),
+        4 => (lease_ids.clone(), name.clone(), etag_seed, precondition)
+            .prop_map(|(lease_ids, name, etag_seed, precondition)| Op::Delete { lease_id: lease_ids, key_index: name, etag_seed, precondition_choice: precondition }),
+        2 => (lease_ids.clone(), name.clone()).prop_map(|(lease_ids, name)| Op::CreateUpload { lease_id: lease_ids, key_index: name }),
+        2 => (lease_ids.clone(), name).prop_map(|(lease_ids, name)| Op::Repack { lease_id: lease_ids, key_index: name }),
+        6 => (lease_ids.clone(), upload.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
+            .prop_map(|(lease_ids, upload, number, bytes)| Op::PutPart { lease_id: lease_ids, upload_index_from_newest: upload, part_number: number, bytes }),
+        3 => (lease_ids.clone(), upload.clone(), 0..3usize)
+            .prop_map(|(lease_ids, upload, skipped_parts)| Op::Complete { lease_id: lease_ids, upload_index_from_newest: upload, leading_parts_to_skip: skipped_parts }),
+        1 => (lease_ids.clone(), upload).prop_map(|(lease_ids, upload)| Op::Abort { lease_id: lease_ids, upload_index_from_newest: upload }),
+        8 => (0..64usize).prop_map(|age| Op::ResendCommand { command_index_from_newest: age }),
+        4 => (lease_ids, any::<bool>(), any::<bool>())
+            .prop_map(|(lease_ids, advances_commands, advances_reads)| Op::PublishWatermark { lease_id: lease_ids, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
         2 => (1..4u32).prop_map(|limit| Op::BackfillStripeIndex { limit }),
         2 => (1..4u32).prop_map(|limit| Op::BackfillUsage { limit }),
         1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfig), 1 => Just(Op::EndLease2)],
@@ -122,7 +122,7 @@ impl Model {
         if envelope.id.sequence < self.command_watermarks.get(&lease_id).copied().unwrap_or(0) {
             return Err(IndexRejection::BelowWatermark);
         }
-        if envelope.config.0 < self.config_version {
+        if envelope.config_version.0 < self.config_version {
             return Err(IndexRejection::StaleConfig {
                 current: ConfigVersion(self.config_version),
             });
@@ -130,13 +130,13 @@ impl Model {
         let reply = if self.is_bucket_closed {
             Err(IndexRejection::BucketClosed)
         } else {
-            self.execute_admitted_command(envelope)
+            self.execute_command(envelope)
         };
         self.replies.insert(envelope.id, reply.clone());
         reply
     }
 
-    fn execute_admitted_command(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
+    fn execute_command(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
         match &envelope.command {
             IndexCommand::PutObject {
                 key,
@@ -168,7 +168,7 @@ impl Model {
                     .uploads
                     .get_mut(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
-                parts.insert(part.number, (part.version, part.size));
+                parts.insert(part.number, (part.command_id, part.size));
                 Ok(IndexSuccess::Done)
             }
             IndexCommand::AbortUpload { upload, .. } => {
@@ -184,8 +184,11 @@ impl Model {
                 manifest,
                 ..
             } => {
-                if let Some(&(version, etag)) = self.completed_uploads.get(upload) {
-                    return Ok(IndexSuccess::Completed { version, etag });
+                if let Some(&(version_command_id, etag)) = self.completed_uploads.get(upload) {
+                    return Ok(IndexSuccess::Completed {
+                        version_command_id,
+                        etag,
+                    });
                 }
                 let (_, stored_parts) = self
                     .uploads
@@ -215,7 +218,7 @@ impl Model {
                     .insert(*upload, (manifest.version, manifest.etag));
                 self.store_object(key, manifest);
                 Ok(IndexSuccess::Completed {
-                    version: manifest.version,
+                    version_command_id: manifest.version,
                     etag: manifest.etag,
                 })
             }
@@ -296,7 +299,7 @@ pub(super) fn into_shared_stripe(command_id: CommandId, mut command: IndexComman
                 - 1,
             ..command_id
         };
-        let (row, extent) = stripe(last_command_id, 999, OBJECTS_PER_STRIPE as u32);
+        let (row, extent) = stripe_with_extent(last_command_id, 999, OBJECTS_PER_STRIPE as u32);
         let extent = Extent {
             offset: (command_id.sequence % OBJECTS_PER_STRIPE) as u32,
             bytes: 1,
@@ -308,7 +311,7 @@ pub(super) fn into_shared_stripe(command_id: CommandId, mut command: IndexComman
 }
 
 /// A replica, the model that it is compared with, and the commands sent so far.
-struct Harness {
+struct ModelHarness {
     replica: Replica,
     model: Model,
     sent_commands: Vec<Envelope<IndexCommand>>,
@@ -316,14 +319,16 @@ struct Harness {
     last_sequence: u64,
 }
 
-impl Harness {
+impl ModelHarness {
     fn apply_op(&mut self, op: &Op) {
         match *op {
-            Op::ResendCommand { command_age: age } => {
+            Op::ResendCommand {
+                command_index_from_newest,
+            } => {
                 if let Some(envelope) = self
                     .sent_commands
                     .len()
-                    .checked_sub(1 + age)
+                    .checked_sub(1 + command_index_from_newest)
                     .and_then(|position| self.sent_commands.get(position))
                     .cloned()
                 {
@@ -332,9 +337,13 @@ impl Harness {
             }
             Op::PublishWatermark {
                 lease_id,
-                advances_command_watermark: advances_commands,
-                advances_read_watermark: advances_reads,
-            } => self.publish_watermark(lease_id, advances_commands, advances_reads),
+                advances_command_watermark,
+                advances_read_watermark,
+            } => self.publish_watermark(
+                lease_id,
+                advances_command_watermark,
+                advances_read_watermark,
+            ),
             Op::EndLease2 => {
                 self.replica.apply_fence(Fence::LeaseEnded(LeaseId(2)));
                 self.model.is_lease_2_ended = true;
@@ -366,7 +375,7 @@ impl Harness {
                         ConfigVersion(self.model.config_version.saturating_sub(version_lag));
                     let envelope = Envelope {
                         id,
-                        config: config_version,
+                        config_version,
                         command,
                     };
                     self.sent_commands.push(envelope.clone());
@@ -377,13 +386,13 @@ impl Harness {
     }
 
     fn apply_and_compare(&mut self, envelope: &Envelope<IndexCommand>) {
-        let reply = self.replica.apply(envelope);
+        let reply = self.replica.apply_envelope(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
             // The replies may differ in one case: a repeated `CompleteUpload`. The replica forgets
             // a completed upload once its object has been overwritten or deleted and the data
             // freed. The model never forgets it.
-            let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version, .. })
+            let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version_command_id: version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
                 is_completed_object_replaced && reply == Err(IndexRejection::NoSuchUpload),
@@ -420,9 +429,9 @@ impl Harness {
 
     fn build_command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
         self.last_sequence += 1;
-        let sequence = self.last_sequence;
+        let last_sequence = self.last_sequence;
         let build_precondition =
-            |key_index: usize, etag_seed, precondition_kind| match precondition_kind {
+            |key_index: usize, etag_seed, precondition_choice| match precondition_choice {
                 1 => Precondition::Absent,
                 2 => Precondition::Present,
                 3 => Precondition::Match(vec![etag(etag_seed)]),
@@ -437,30 +446,30 @@ impl Harness {
         Some(match *op {
             Op::Put {
                 lease_id,
-                name: key_index,
+                key_index,
                 etag_seed,
-                precondition: precondition_kind,
+                precondition_choice,
             } => {
-                let size = [0, 1, 13 * MIB][sequence as usize % 3];
-                let id = id(lease_id, sequence);
+                let size = [0, 1, 13 * MIB][last_sequence as usize % 3];
+                let id = id(lease_id, last_sequence);
                 let command = put_command(
                     id,
                     OBJECT_KEYS[key_index],
                     size,
                     etag(etag_seed),
-                    build_precondition(key_index, etag_seed, precondition_kind),
+                    build_precondition(key_index, etag_seed, precondition_choice),
                 );
                 (id, into_shared_stripe(id, command))
             }
             Op::Delete {
                 lease_id,
-                name: key_index,
+                key_index,
                 etag_seed,
-                precondition: precondition_kind,
+                precondition_choice,
             } => {
-                let precondition = build_precondition(key_index, etag_seed, precondition_kind);
+                let precondition = build_precondition(key_index, etag_seed, precondition_choice);
                 (
-                    id(lease_id, sequence),
+                    id(lease_id, last_sequence),
                     IndexCommand::DeleteObject {
                         bucket: BUCKET,
                         key: key(OBJECT_KEYS[key_index]),
@@ -470,64 +479,64 @@ impl Harness {
             }
             Op::CreateUpload {
                 lease_id,
-                name: key_index,
+                key_index,
             } => {
-                let id = id(lease_id, sequence);
+                let id = id(lease_id, last_sequence);
                 self.uploads.push((UploadId(id), OBJECT_KEYS[key_index]));
                 (id, create_upload_command(OBJECT_KEYS[key_index]))
             }
             Op::PutPart {
                 lease_id,
-                upload: upload_age,
-                number: part_number,
+                upload_index_from_newest,
+                part_number,
                 bytes,
             } => {
-                let (upload_age, key_name) = self.recent_upload(upload_age)?;
-                let id = id(lease_id, sequence);
+                let (upload_id, key_name) = self.recent_upload(upload_index_from_newest)?;
+                let id = id(lease_id, last_sequence);
                 (
                     id,
-                    part_command(id, key_name, upload_age, part_number, bytes),
+                    put_part_command(id, key_name, upload_id, part_number, bytes),
                 )
             }
             Op::Complete {
                 lease_id,
-                upload: upload_age,
-                leading_parts_to_skip: skipped_parts,
+                upload_index_from_newest,
+                leading_parts_to_skip,
             } => {
-                let (upload_age, key_name) = self.recent_upload(upload_age)?;
+                let (upload_id, key_name) = self.recent_upload(upload_index_from_newest)?;
                 let stored_parts = self
                     .model
                     .uploads
-                    .get(&upload_age)
+                    .get(&upload_id)
                     .map(|(_, parts)| parts.clone())
                     .unwrap_or_default();
                 let parts: Vec<_> = stored_parts
                     .into_iter()
-                    .skip(skipped_parts)
+                    .skip(leading_parts_to_skip)
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
-                let id = id(lease_id, sequence);
-                (id, complete_command(id, key_name, upload_age, &parts))
+                let id = id(lease_id, last_sequence);
+                (id, complete_upload_command(id, key_name, upload_id, &parts))
             }
             Op::Abort {
                 lease_id,
-                upload: upload_age,
+                upload_index_from_newest,
             } => {
-                let (upload_age, key_name) = self.recent_upload(upload_age)?;
+                let (upload_id, key_name) = self.recent_upload(upload_index_from_newest)?;
                 (
-                    id(lease_id, sequence),
+                    id(lease_id, last_sequence),
                     IndexCommand::AbortUpload {
                         bucket: BUCKET,
                         key: key(key_name),
-                        upload: upload_age,
+                        upload: upload_id,
                     },
                 )
             }
             Op::Repack {
                 lease_id,
-                name: key_index,
+                key_index,
             } => {
-                let id = id(lease_id, sequence);
+                let id = id(lease_id, last_sequence);
                 (
                     id,
                     repack_command(&self.replica, id, OBJECT_KEYS[key_index]),
@@ -537,10 +546,10 @@ impl Harness {
         })
     }
 
-    fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
+    fn recent_upload(&self, index_from_newest: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()
-            .checked_sub(1 + age)
+            .checked_sub(1 + index_from_newest)
             .and_then(|position| self.uploads.get(position))
             .copied()
     }
@@ -552,7 +561,11 @@ impl Harness {
                 .objects
                 .get(key_name)
                 .map(|(version, size, _)| (*version, *size));
-            assert_eq!(self.replica.object(key_name), expected, "{key_name}");
+            assert_eq!(
+                self.replica.object_version_and_size(key_name),
+                expected,
+                "{key_name}"
+            );
         }
     }
 
@@ -594,7 +607,7 @@ impl Harness {
 /// Applies `ops` to a new replica, checking it against the model, and returns the replica.
 pub(super) fn run_ops_against_model(ops: &[Op]) -> Replica {
     let (replica, model) = (Replica::new(), Model::default());
-    let mut harness = Harness {
+    let mut harness = ModelHarness {
         replica,
         model,
         sent_commands: Vec::new(),
@@ -617,7 +630,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn state_machine_matches_model_and_is_deterministic(ops in ops(120)) {
+    fn state_machine_matches_model_and_is_deterministic(ops in ops_strategy(120)) {
         let first_replica = run_ops_against_model(&ops);
         let second_replica = run_ops_against_model(&ops);
         prop_assert!(first_replica.table == second_replica.table, "the same commands should produce the same rows");

@@ -8,19 +8,23 @@ use crate::table::Space;
 use tenfour_metadata_client::api::index::{Fence, IndexCommand, IndexRejection};
 use tenfour_types::{CommandId, LeaseId};
 
-fn pin_command(key_name: &str, version: CommandId) -> IndexCommand {
+fn pin_command(key_name: &str, version_command_id: CommandId) -> IndexCommand {
     IndexCommand::PinVersion {
         bucket: BUCKET,
         key: key(key_name),
-        version,
+        version_command_id,
     }
 }
 
-fn unpin_command(key_name: &str, version: CommandId, pin_command_id: CommandId) -> IndexCommand {
+fn unpin_command(
+    key_name: &str,
+    version_command_id: CommandId,
+    pin_command_id: CommandId,
+) -> IndexCommand {
     IndexCommand::UnpinVersion {
         bucket: BUCKET,
         key: key(key_name),
-        version,
+        version_command_id,
         pin_command_id,
     }
 }
@@ -30,7 +34,7 @@ fn unpin_command(key_name: &str, version: CommandId, pin_command_id: CommandId) 
 fn put_and_delete(replica: &mut Replica, sequence: u64, key_name: &str, size: u64) -> CommandId {
     let version = id(1, sequence);
     replica
-        .apply(&put_envelope(version, key_name, size, etag(1)))
+        .apply_envelope(&put_envelope(version, key_name, size, etag(1)))
         .unwrap();
     replica
         .run_command(id(1, sequence + 1), delete_command(key_name))
@@ -59,9 +63,10 @@ fn only_the_pinned_version_is_kept_until_its_last_pin_is_removed() {
         Some(25 * MIB)
     );
     assert_eq!(total_live_bytes(&replica), 25 * MIB);
-    for (sequence, name, version) in [(6, "other", unpinned_version), (7, "other", pinned_version)]
+    for (sequence, key_name, version) in
+        [(6, "other", unpinned_version), (7, "other", pinned_version)]
     {
-        let reply = replica.run_command(id(1, sequence), pin_command(name, version));
+        let reply = replica.run_command(id(1, sequence), pin_command(key_name, version));
         assert_eq!(reply, Err(IndexRejection::NoSuchVersion));
     }
 
@@ -109,16 +114,18 @@ fn pins_end_with_their_lease() {
 
 #[test]
 fn pins_follow_their_key_in_a_split() {
-    let mut parent = Replica::new();
-    parent.backfill_usage(u32::MAX);
+    let mut parent_replica = Replica::new();
+    parent_replica.backfill_usage(u32::MAX);
     for (sequence, moves_to_child, size) in [(1, false, 7), (4, true, 100)] {
         let key_name = find_key_names(1, moves_to_child).remove(0);
-        let version = put_and_delete(&mut parent, sequence, &key_name, size);
+        let version = put_and_delete(&mut parent_replica, sequence, &key_name, size);
         let pin = pin_command(&key_name, version);
-        parent.run_command(id(1, sequence + 2), pin).unwrap();
+        parent_replica
+            .run_command(id(1, sequence + 2), pin)
+            .unwrap();
     }
-    let mut child = split_off_child(&mut parent, |_| {});
-    for (replica, expected_bytes) in [(&mut parent, 7), (&mut child, 100)] {
+    let mut child_replica = split_off_child(&mut parent_replica, |_| {});
+    for (replica, expected_bytes) in [(&mut parent_replica, 7), (&mut child_replica, 100)] {
         remove_rows_of_other_group(replica);
         replica.drain_release_queue();
         assert_eq!(total_live_bytes(replica), expected_bytes);

@@ -20,10 +20,10 @@ fn create_upload(replica: &mut Replica, sequence: u64, key_name: &str) -> Upload
 fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
     let mut replica = Replica::new();
     replica
-        .apply(&put_envelope(id(1, 1), "k", 25 * MIB, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "k", 25 * MIB, etag(1)))
         .unwrap();
     replica
-        .apply(&put_envelope(id(1, 2), "k", 7, etag(2)))
+        .apply_envelope(&put_envelope(id(1, 2), "k", 7, etag(2)))
         .unwrap();
     let overwrite_log_index = replica.applied_index;
     assert_eq!(replica.readable_bytes("k", id(1, 1)), Some(25 * MIB));
@@ -71,10 +71,10 @@ fn read_watermark_is_capped_at_current_log_index() {
     replica.publish_watermark(1, 0, u64::MAX).unwrap();
     replica.publish_watermark(2, 0, u64::MAX).unwrap();
     replica
-        .apply(&put_envelope(id(1, 1), "k", 7, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "k", 7, etag(1)))
         .unwrap();
     replica
-        .apply(&put_envelope(id(1, 2), "k", 7, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 2), "k", 7, etag(1)))
         .unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 1)), Some(7));
 }
@@ -84,14 +84,14 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
     let mut replica = Replica::new();
     let huge_size = 4000 * 10 * MIB;
     replica
-        .apply(&put_envelope(id(1, 1), "huge", huge_size, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "huge", huge_size, etag(1)))
         .unwrap();
     replica
         .run_command(id(1, 2), delete_command("huge"))
         .unwrap();
-    let log_index = replica.applied_index;
-    replica.publish_watermark(1, 0, log_index).unwrap();
-    replica.publish_watermark(2, 0, log_index).unwrap();
+    let applied_index = replica.applied_index;
+    replica.publish_watermark(1, 0, applied_index).unwrap();
+    replica.publish_watermark(2, 0, applied_index).unwrap();
     assert_eq!(
         replica.readable_bytes("huge", id(1, 1)),
         None,
@@ -103,7 +103,7 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
         4000 - 256,
         "one command should free 256 stripes"
     );
-    replica.publish_watermark(1, 0, log_index).unwrap();
+    replica.publish_watermark(1, 0, applied_index).unwrap();
     assert_eq!(
         replica.row_count(Space::Stripes),
         remaining_stripe_count - 256
@@ -121,12 +121,12 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
     // in progress may still need.
     for sequence in 3..2003 {
         replica
-            .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
+            .apply_envelope(&put_envelope(id(1, sequence), "k", 5, etag(1)))
             .unwrap();
         if sequence == 1000 {
-            let log_index = replica.applied_index;
-            replica.publish_watermark(1, 0, log_index).unwrap();
-            replica.publish_watermark(2, 0, log_index).unwrap();
+            let applied_index = replica.applied_index;
+            replica.publish_watermark(1, 0, applied_index).unwrap();
+            replica.publish_watermark(2, 0, applied_index).unwrap();
         }
     }
     assert!(
@@ -139,9 +139,9 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
 #[test]
 fn complete_upload_is_atomic() {
     let mut replica = Replica::new();
-    let upload_id = create_upload(&mut replica, 1, "k");
-    let listed_part = |number, sequence, bytes| (number, id(1, sequence), bytes);
-    for (sequence, number, bytes) in [
+    let upload = create_upload(&mut replica, 1, "k");
+    let listed_part = |part_number, sequence, bytes| (part_number, id(1, sequence), bytes);
+    for (sequence, part_number, bytes) in [
         (2, 1, 12 * MIB),
         (3, 2, PART_BYTES_MIN),
         (4, 7, 3),
@@ -151,7 +151,7 @@ fn complete_upload_is_atomic() {
         replica
             .run_command(
                 id(1, sequence),
-                part_command(id(1, sequence), "k", upload_id, number, bytes),
+                put_part_command(id(1, sequence), "k", upload, part_number, bytes),
             )
             .unwrap();
     }
@@ -177,15 +177,18 @@ fn complete_upload_is_atomic() {
         ),
         (vec![listed_part(7, 4, 4)], IndexRejection::InvalidPart(7)),
     ];
-    for (case_index, (parts, expected_rejection)) in rejected_cases.into_iter().enumerate() {
-        let id = id(1, 10 + case_index as u64);
+    for (case_index, (listed_parts, expected_rejection)) in rejected_cases.into_iter().enumerate() {
+        let command_id = id(1, 10 + case_index as u64);
         assert_eq!(
-            replica.run_command(id, complete_command(id, "k", upload_id, &parts)),
+            replica.run_command(
+                command_id,
+                complete_upload_command(command_id, "k", upload, &listed_parts)
+            ),
             Err(expected_rejection)
         );
     }
-    assert_eq!(replica.object("k"), None);
-    let parts = [
+    assert_eq!(replica.object_version_and_size("k"), None);
+    let listed_parts = [
         listed_part(1, 6, 15 * MIB),
         listed_part(2, 3, PART_BYTES_MIN),
         listed_part(7, 4, 3),
@@ -195,31 +198,37 @@ fn complete_upload_is_atomic() {
         ..etag(20)
     };
     let completion_reply = Ok(IndexSuccess::Completed {
-        version: id(1, 20),
+        version_command_id: id(1, 20),
         etag: multipart_etag,
     });
     assert_eq!(
         replica.run_command(
             id(1, 20),
-            complete_command(id(1, 20), "k", upload_id, &parts)
+            complete_upload_command(id(1, 20), "k", upload, &listed_parts)
         ),
         completion_reply
     );
-    assert_eq!(replica.object("k"), Some((id(1, 20), 20 * MIB + 3)));
+    assert_eq!(
+        replica.object_version_and_size("k"),
+        Some((id(1, 20), 20 * MIB + 3))
+    );
     // Repeating CompleteUpload, even with another command id and from another gateway, returns the
     // original reply and changes nothing.
     assert_eq!(
-        replica.run_command(id(2, 1), complete_command(id(2, 1), "k", upload_id, &parts)),
+        replica.run_command(
+            id(2, 1),
+            complete_upload_command(id(2, 1), "k", upload, &listed_parts)
+        ),
         completion_reply
     );
     assert_eq!(
-        replica.run_command(id(1, 21), part_command(id(1, 21), "k", upload_id, 1, 5)),
+        replica.run_command(id(1, 21), put_part_command(id(1, 21), "k", upload, 1, 5)),
         Err(IndexRejection::NoSuchUpload)
     );
     let abort_command = IndexCommand::AbortUpload {
         bucket: BUCKET,
         key: key("k"),
-        upload: upload_id,
+        upload,
     };
     assert_eq!(
         replica.run_command(id(1, 22), abort_command),
@@ -242,23 +251,26 @@ fn complete_upload_is_atomic() {
         key: key("k"),
         range: Some((15 * MIB - 1, 15 * MIB + 1)),
     });
-    let IndexResponse::Object(Some(view)) = response else {
+    let IndexResponse::Object(Some(object_view)) = response else {
         panic!("{response:?}")
     };
-    let offsets: Vec<u64> = view
+    let segment_offsets: Vec<u64> = object_view
         .segments
         .iter()
         .map(|segment| segment.object_offset)
         .collect();
     assert_eq!(
-        (view.part_count, offsets),
+        (object_view.part_count, segment_offsets),
         (Some(3), vec![10 * MIB, 15 * MIB])
     );
     // Repeating CompleteUpload still succeeds after the object is deleted. It fails once the data
     // is freed, because no rows remain.
     replica.run_command(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(
-        replica.run_command(id(2, 2), complete_command(id(2, 2), "k", upload_id, &parts)),
+        replica.run_command(
+            id(2, 2),
+            complete_upload_command(id(2, 2), "k", upload, &listed_parts)
+        ),
         completion_reply
     );
     replica.drain_release_queue();
@@ -270,19 +282,24 @@ fn complete_upload_is_atomic() {
         ),
         (0, 0)
     );
-    let late_reply =
-        replica.run_command(id(2, 3), complete_command(id(2, 3), "k", upload_id, &parts));
+    let late_reply = replica.run_command(
+        id(2, 3),
+        complete_upload_command(id(2, 3), "k", upload, &listed_parts),
+    );
     assert_eq!(late_reply, Err(IndexRejection::NoSuchUpload));
 }
 
 #[test]
 fn aborted_upload_leaves_no_rows() {
     let mut replica = Replica::new();
-    let upload_id = create_upload(&mut replica, 1, "k");
-    for number in 1..=600 {
-        let id = id(1, 1 + u64::from(number));
+    let upload = create_upload(&mut replica, 1, "k");
+    for part_number in 1..=600 {
+        let command_id = id(1, 1 + u64::from(part_number));
         replica
-            .run_command(id, part_command(id, "k", upload_id, number, 5))
+            .run_command(
+                command_id,
+                put_part_command(command_id, "k", upload, part_number, 5),
+            )
             .unwrap();
     }
     let IndexResponse::IsEmpty(false) = replica.query(&IndexQuery::IsEmpty { bucket: BUCKET })
@@ -295,7 +312,7 @@ fn aborted_upload_leaves_no_rows() {
             IndexCommand::AbortUpload {
                 bucket: BUCKET,
                 key: key("k"),
-                upload: upload_id,
+                upload,
             },
         )
         .unwrap();
@@ -303,9 +320,9 @@ fn aborted_upload_leaves_no_rows() {
     else {
         panic!()
     };
-    let late_part = part_command(id(1, 701), "k", upload_id, 1, 5);
+    let late_part_command = put_part_command(id(1, 701), "k", upload, 1, 5);
     assert_eq!(
-        replica.run_command(id(1, 701), late_part),
+        replica.run_command(id(1, 701), late_part_command),
         Err(IndexRejection::NoSuchUpload)
     );
     replica.drain_release_queue();
@@ -323,17 +340,26 @@ fn partly_released_multipart_object_is_unreadable() {
     let mut replica = Replica::new();
     let upload_id = create_upload(&mut replica, 1, "k");
     let parts: Vec<_> = (1..=400)
-        .map(|number| (number, id(1, 1 + u64::from(number)), PART_BYTES_MIN))
+        .map(|part_number| {
+            (
+                part_number,
+                id(1, 1 + u64::from(part_number)),
+                PART_BYTES_MIN,
+            )
+        })
         .collect();
-    for &(number, id, bytes) in &parts {
+    for &(part_number, command_id, bytes) in &parts {
         replica
-            .run_command(id, part_command(id, "k", upload_id, number, bytes))
+            .run_command(
+                command_id,
+                put_part_command(command_id, "k", upload_id, part_number, bytes),
+            )
             .unwrap();
     }
     replica
         .run_command(
             id(1, 500),
-            complete_command(id(1, 500), "k", upload_id, &parts),
+            complete_upload_command(id(1, 500), "k", upload_id, &parts),
         )
         .unwrap();
     replica
@@ -345,9 +371,9 @@ fn partly_released_multipart_object_is_unreadable() {
         replica.readable_bytes("k", id(1, 500)),
         Some(256 * PART_BYTES_MIN)
     );
-    let log_index = replica.applied_index;
-    replica.publish_watermark(1, 0, log_index).unwrap();
-    replica.publish_watermark(2, 0, log_index).unwrap();
+    let applied_index = replica.applied_index;
+    replica.publish_watermark(1, 0, applied_index).unwrap();
+    replica.publish_watermark(2, 0, applied_index).unwrap();
     assert!(
         (1..400).contains(&replica.row_count(Space::Parts)),
         "only some of the 400 parts should be freed; {} remain",
@@ -371,10 +397,10 @@ fn uploads_and_parts_are_listed_in_pages() {
     let key_names = ["a", "a", "a/1", "b", "a\0x"];
     let upload_ids: Vec<UploadId> = (1..)
         .zip(key_names)
-        .map(|(sequence, name)| create_upload(&mut replica, sequence, name))
+        .map(|(sequence, key_name)| create_upload(&mut replica, sequence, key_name))
         .collect();
     let list_uploads = |prefix: &str, start_after: Option<(&str, Option<UploadId>)>, limit| {
-        let start_after = start_after.map(|(key, upload)| (key.to_owned(), upload));
+        let start_after = start_after.map(|(key, upload_id)| (key.to_owned(), upload_id));
         let query = IndexQuery::Uploads {
             bucket: BUCKET,
             prefix: prefix.into(),
@@ -415,10 +441,13 @@ fn uploads_and_parts_are_listed_in_pages() {
     assert_eq!(list_uploads("b", Some(("a", None)), 9), [expected_entry(3)]);
     assert_eq!(list_uploads("", Some(("b", None)), 9), []);
 
-    for number in 1..=5 {
-        let id = id(1, 10 + u64::from(number));
+    for part_number in 1..=5 {
+        let command_id = id(1, 10 + u64::from(part_number));
         replica
-            .run_command(id, part_command(id, "b", upload_ids[3], number, 5))
+            .run_command(
+                command_id,
+                put_part_command(command_id, "b", upload_ids[3], part_number, 5),
+            )
             .unwrap();
     }
     let list_parts = |start_after, limit| {
@@ -426,18 +455,19 @@ fn uploads_and_parts_are_listed_in_pages() {
             bucket: BUCKET,
             key: key("b"),
             upload: upload_ids[3],
-            after: start_after,
+            after_part_number: start_after,
             limit,
         };
-        let IndexResponse::Parts(Some(view)) = replica.query(&query) else {
+        let IndexResponse::Parts(Some(parts_view)) = replica.query(&query) else {
             panic!()
         };
         (
-            view.parts
+            parts_view
+                .parts
                 .iter()
                 .map(|part| part.number)
                 .collect::<Vec<_>>(),
-            view.has_more,
+            parts_view.has_more,
         )
     };
     assert_eq!(list_parts(0, 2), (vec![1, 2], true));
@@ -447,7 +477,7 @@ fn uploads_and_parts_are_listed_in_pages() {
         bucket: BUCKET,
         key: key("a"),
         upload: upload_ids[3],
-        after: 0,
+        after_part_number: 0,
         limit: 1,
     };
     assert_eq!(replica.query(&wrong_key_query), IndexResponse::Parts(None));
@@ -497,14 +527,14 @@ fn large_object_segments_are_paginated() {
     let mut replica = Replica::new();
     let size = 600 * 10 * MIB - 5;
     replica
-        .apply(&put_envelope(id(1, 1), "k", size, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "k", size, etag(1)))
         .unwrap();
     let (mut offset, mut page_count) = (0, 0);
     while offset < size {
         let query = IndexQuery::Segments {
             bucket: BUCKET,
             key: key("k"),
-            version: id(1, 1),
+            version_command_id: id(1, 1),
             range: (offset, size),
         };
         let IndexResponse::Segments(Some(segments)) = replica.query(&query) else {

@@ -21,7 +21,7 @@ fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
         };
         let RepackPage {
             candidates,
-            after: next_cursor,
+            next_cursor,
         } = page;
         keys.extend(
             candidates
@@ -38,15 +38,15 @@ fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
 /// Stores ten 100 KiB objects in one stripe, one per data shard.
 fn put_ten_small_objects(replica: &mut Replica) {
     for object_index in 0..10 {
-        let id = id(1, 100 + object_index);
-        let (row, extent) = stripe(super::id(1, 100), 0, 10 * SMALL_OBJECT_BYTES);
+        let command_id = id(1, 100 + object_index);
+        let (row, extent) = stripe_with_extent(super::id(1, 100), 0, 10 * SMALL_OBJECT_BYTES);
         let extent = Extent {
             offset: object_index as u32 * SMALL_OBJECT_BYTES,
             bytes: SMALL_OBJECT_BYTES,
             ..extent
         };
         let manifest = manifest(
-            id,
+            command_id,
             u64::from(SMALL_OBJECT_BYTES),
             etag(1),
             Body::Extents(vec![extent]),
@@ -59,7 +59,7 @@ fn put_ten_small_objects(replica: &mut Replica) {
             manifest,
             stripes: vec![row],
         };
-        assert_eq!(replica.run_command(id, put), Ok(IndexSuccess::Done));
+        assert_eq!(replica.run_command(command_id, put), Ok(IndexSuccess::Done));
     }
 }
 
@@ -74,7 +74,7 @@ fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates
         ("tiny", 1),
     ]) {
         replica
-            .apply(&put_envelope(
+            .apply_envelope(&put_envelope(
                 id(1, sequence),
                 key_name,
                 u64::from(bytes),
@@ -113,11 +113,11 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
         Some(EncryptionKind::Customer),
         Some(EncryptionKind::S3),
     ]) {
-        let id = id(1, sequence);
-        let encryption = encryption_kind.map(|encryption_kind| {
+        let command_id = id(1, sequence);
+        let encryption = encryption_kind.map(|kind| {
             let (data_key, key_id) = (vec![1], String::new());
             Box::new(Encryption {
-                kind: encryption_kind,
+                kind,
                 data_key,
                 key_id,
                 context: None,
@@ -131,7 +131,7 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
             manifest,
             stripes,
         } = put_command(
-            id,
+            command_id,
             "versions",
             u64::from(SMALL_OBJECT_BYTES),
             etag(1),
@@ -158,7 +158,7 @@ fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
             stripes,
             new_version,
         };
-        replica.run_command(id, put).unwrap();
+        replica.run_command(command_id, put).unwrap();
     }
     assert_eq!(repack_candidates(&replica, 2), ["versions"; 3]);
 }
@@ -168,7 +168,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     let mut replica = Replica::new();
     let small_object_bytes = u64::from(SMALL_OBJECT_BYTES);
     replica
-        .apply(&put_envelope(id(1, 1), "k", small_object_bytes, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "k", small_object_bytes, etag(1)))
         .unwrap();
     let (repack, stale_repack) = (
         repack_command(&replica, id(1, 2), "k"),
@@ -179,7 +179,7 @@ fn repack_preserves_object_and_releases_old_extents() {
         Ok(IndexSuccess::Done)
     );
     assert_eq!(
-        replica.object("k"),
+        replica.object_version_and_size("k"),
         Some((id(1, 1), small_object_bytes)),
         "a repack should not change the object's version"
     );
@@ -197,14 +197,14 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(
         replica.live_bytes_per_stripe(),
         [(
-            stripe(id(1, 2), 0, SMALL_OBJECT_BYTES).0.id,
+            stripe_with_extent(id(1, 2), 0, SMALL_OBJECT_BYTES).0.id,
             SMALL_OBJECT_BYTES
         )]
     );
 
     let repack = repack_command(&replica, id(1, 4), "k");
     replica
-        .apply(&put_envelope(id(1, 5), "k", 7, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 5), "k", 7, etag(1)))
         .unwrap();
     assert_eq!(
         replica.run_command(id(1, 4), repack),

@@ -16,8 +16,8 @@ use tenfour_types::{DiskId, NodeId, PlacementOverride, ShardIndex};
 /// Creates a cluster of fourteen nodes with one disk each, and its placement groups.
 fn cluster_with_fourteen_nodes() -> GroupZero {
     let mut group_0 = GroupZero::new();
-    for node in 1..=14 {
-        group_0.register(node, &[node]).unwrap();
+    for node_id in 1..=14 {
+        group_0.register_node(node_id, &[node_id]).unwrap();
     }
     group_0
         .run(ClusterCommand::BuildPlacementGroups { count: Some(16) })
@@ -35,7 +35,7 @@ fn replace_disk(group_0: &mut GroupZero, node_id: u32, disk_id: u32) -> DiskId {
         disk: DiskId(disk_id),
     };
     match group_0.run(command) {
-        Ok(ClusterSuccess::Disk(id)) => id,
+        Ok(ClusterSuccess::Disk(new_disk_id)) => new_disk_id,
         other => panic!("{other:?}"),
     }
 }
@@ -50,7 +50,7 @@ fn moving_slots(map: &ClusterMap, disk: DiskId) -> Vec<(PlacementGroupId, ShardI
             .flat_map(|(group_id, placement_group)| {
                 ShardIndex::all()
                     .zip(&placement_group.slots)
-                    .map(move |(index, slot)| ((group_id, index), slot))
+                    .map(move |(shard_index, slot)| ((group_id, shard_index), slot))
             });
     let is_moving = |slot: &tenfour_placement::Slot| slot.disk == disk && !slot.sources.is_empty();
     slots
@@ -87,21 +87,23 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         "the map should not change before registration"
     );
 
-    group_0.register(5, &[first_replacement_id.0]).unwrap();
+    group_0.register_node(5, &[first_replacement_id.0]).unwrap();
     let map_after = load_map(&group_0);
     assert_eq!(map_after.epoch, Epoch(map_before.epoch.0 + 1));
     assert_eq!(map_after.disks[&DiskId(5)].state, DiskState::Poisoned);
     let slots = moving_slots(&map_after, first_replacement_id);
     assert_eq!(slots.len(), 16, "one slot per placement group should move");
     assert_eq!(
-        tenfour_placement::diff(&map_before.groups, &map_after.groups).len(),
+        tenfour_placement::moves_between(&map_before.groups, &map_after.groups).len(),
         16,
         "no other slot should move"
     );
     assert_eq!(map_after.healthy_group_count(), 0);
-    for (group, index) in slots {
+    for (group_id, shard_index) in slots {
         assert_eq!(
-            map_after.groups[group.0 as usize].slot(index).sources,
+            map_after.groups[group_id.0 as usize]
+                .slot(shard_index)
+                .sources,
             [DiskId(5)]
         );
     }
@@ -117,7 +119,9 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         replace_disk(&mut group_0, 5, first_replacement_id.0),
         second_replacement_id
     );
-    group_0.register(5, &[second_replacement_id.0]).unwrap();
+    group_0
+        .register_node(5, &[second_replacement_id.0])
+        .unwrap();
     let map = load_map(&group_0);
     assert_eq!(map.disks[&first_replacement_id].state, DiskState::Poisoned);
     assert_eq!(
@@ -140,7 +144,7 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
 fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let replacement_disk_id = replace_disk(&mut group_0, 5, 5);
-    group_0.register(5, &[replacement_disk_id.0]).unwrap();
+    group_0.register_node(5, &[replacement_disk_id.0]).unwrap();
     let map_after_move = load_map(&group_0);
     let slots = moving_slots(&map_after_move, replacement_disk_id);
     let repair_report =
@@ -164,8 +168,8 @@ fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
             Ok(ClusterSuccess::Epoch(map_after_move.epoch))
         );
     }
-    let set_state_command = |node, state| ClusterCommand::SetNodeState {
-        node: NodeId(node),
+    let set_state_command = |node_id, state| ClusterCommand::SetNodeState {
+        node: NodeId(node_id),
         state,
     };
     group_0.run(set_state_command(9, NodeState::Down)).unwrap();
@@ -214,7 +218,7 @@ fn marking_slots_repaired_creates_epoch_without_moves() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let mut replica = empty_replica(GROUP);
     let replacement_disk_id = replace_disk(&mut group_0, 5, 5);
-    group_0.register(5, &[replacement_disk_id.0]).unwrap();
+    group_0.register_node(5, &[replacement_disk_id.0]).unwrap();
     let map_after_move = load_map(&group_0);
     group_0.deliver_pending_fences(GROUP, &mut replica);
     let slots = moving_slots(&map_after_move, replacement_disk_id);
@@ -241,8 +245,8 @@ fn replica_with_overrides() -> Replica {
     let shard_index = |index| ShardIndex::new(index).unwrap();
     let moves = vec![SlotMove {
         placement_group: PlacementGroupId(0),
-        index: shard_index(4),
-        from: DiskId(40),
+        shard_index: shard_index(4),
+        source_disk: DiskId(40),
         destination_disk: DiskId(41),
     }];
     replica.apply_fence(Fence::Moves {
@@ -312,11 +316,12 @@ fn stripes_with_overrides(
 }
 
 fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
-    let displaced_shard = |&(sequence, index, disk): &(u64, usize, u32)| DisplacedShard {
-        stripe: stripe_id(sequence),
-        index: ShardIndex::new(index).unwrap(),
-        disk: DiskId(disk),
-    };
+    let displaced_shard =
+        |&(put_sequence, shard_index, disk_id): &(u64, usize, u32)| DisplacedShard {
+            stripe: stripe_id(put_sequence),
+            shard_index: ShardIndex::new(shard_index).unwrap(),
+            disk: DiskId(disk_id),
+        };
     IndexCommand::ClearOverrides {
         epoch: Epoch(epoch),
         shards: shards.iter().map(displaced_shard).collect(),
@@ -336,7 +341,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         stripes_with_overrides(&replica, Some(stripe_id(1)), 9),
         initial_overrides[1..]
     );
-    let mut send = |command| replica.run_command(id(0, 0), command);
+    let mut run_command = |command| replica.run_command(id(0, 0), command);
     // Each entry is (PUT sequence number, shard index, disk id). None of the next four entries
     // clears an override:
     // 1. The disk is not the one in the override.
@@ -344,32 +349,32 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     // 3. The stripe has no overrides.
     // 4. The slot has moved since the command's epoch.
     assert_eq!(
-        send(clear_overrides_command(
+        run_command(clear_overrides_command(
             5,
             &[(1, 3, 78), (9, 3, 77), (3, 3, 77)]
         )),
         Ok(IndexSuccess::Done)
     );
     assert_eq!(
-        send(clear_overrides_command(4, &[(1, 4, 78)])),
+        run_command(clear_overrides_command(4, &[(1, 4, 78)])),
         Ok(IndexSuccess::Done)
     );
     assert!(
         matches!(
-            send(clear_overrides_command(6, &[(1, 3, 77)])),
+            run_command(clear_overrides_command(6, &[(1, 3, 77)])),
             Err(IndexRejection::Malformed(_))
         ),
         "a map epoch newer than the metadata group's should be rejected"
     );
     assert_eq!(stripes_with_overrides(&replica, None, 9), initial_overrides);
 
-    let mut send = |command| replica.run_command(id(0, 0), command);
+    let mut run_command = |command| replica.run_command(id(0, 0), command);
     assert_eq!(
-        send(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])),
+        run_command(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])),
         Ok(IndexSuccess::Done)
     );
     assert_eq!(
-        send(clear_overrides_command(5, &[(1, 3, 77)])),
+        run_command(clear_overrides_command(5, &[(1, 3, 77)])),
         Ok(IndexSuccess::Done),
         "the command should be idempotent"
     );
@@ -392,17 +397,18 @@ fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
     replica.apply_fence(Fence::DisksClosed(vec![DiskId(60)]));
     let relocate_command = |shards: &[(u64, usize, u32, u32)]| {
-        let to_relocation = |&(sequence, index, disk, new_disk): &(u64, usize, u32, u32)| {
-            let index = ShardIndex::new(index).unwrap();
-            (
-                DisplacedShard {
-                    stripe: stripe_id(sequence),
-                    index,
-                    disk: DiskId(disk),
-                },
-                DiskId(new_disk),
-            )
-        };
+        let to_relocation =
+            |&(put_sequence, index, old_disk_id, new_disk_id): &(u64, usize, u32, u32)| {
+                let index = ShardIndex::new(index).unwrap();
+                (
+                    DisplacedShard {
+                        stripe: stripe_id(put_sequence),
+                        shard_index: index,
+                        disk: DiskId(old_disk_id),
+                    },
+                    DiskId(new_disk_id),
+                )
+            };
         IndexCommand::SpreadShards {
             shards: shards.iter().map(to_relocation).collect(),
         }

@@ -5,11 +5,11 @@
 //! Elsewhere, as in S3, a replica is the copy of an object version in the destination bucket.
 
 use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
-use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
+use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes_with_extents};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::replication::{
     Attempt, BacklogView, ExistingVersionScan, QueueChange, ReplicationStatus, RuleFilter, Task,
-    TaskChange, TaskState, TaskView,
+    TaskChange, TaskState, TaskWithDestinationIds,
 };
 use tenfour_metadata_client::api::index::{
     AttributeChange, DeleteConditions, Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply,
@@ -40,7 +40,7 @@ fn put_version_with_status(
     status: Option<ReplicationStatus>,
 ) -> VersionId {
     let command_id = next_command_id(replica);
-    let (stripes, extents) = stripes(command_id, 10);
+    let (stripes, extents) = stripes_with_extents(command_id, 10);
     let mut manifest = manifest(command_id, 10, etag(1), Body::Extents(extents));
     if let Some(status) = status {
         status.write_to(&mut manifest.headers);
@@ -119,7 +119,7 @@ fn complete_task(replica: &mut Replica, task: &Task, destination_version_id: &st
     change_task(replica, task, change).unwrap();
 }
 
-fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
+fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskWithDestinationIds> {
     let (mut task_views, mut cursor) = (Vec::new(), None);
     loop {
         let bucket = BUCKET;
@@ -132,7 +132,7 @@ fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
             panic!("unexpected response type")
         };
         task_views.extend(page.tasks);
-        cursor = page.next;
+        cursor = page.next_cursor;
         if cursor.is_none() {
             return task_views;
         }
@@ -163,12 +163,12 @@ fn replication_status(replica: &Replica, key_name: &str) -> Option<ReplicationSt
         key: key(key_name),
         version: None,
         range: None,
-        part: None,
+        part_position: None,
     };
-    let IndexResponse::Object(Some(view)) = replica.query(&query) else {
+    let IndexResponse::Object(Some(object_view)) = replica.query(&query) else {
         panic!("{key_name} is missing")
     };
-    ReplicationStatus::from_headers(&view.manifest.headers)
+    ReplicationStatus::from_headers(&object_view.manifest.headers)
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn task_includes_destination_id_of_newer_replicated_version() {
         }
     }
     let task_views = list_tasks(&replica, TaskState::Pending);
-    let own_and_newer_ids: Vec<_> = task_views
+    let destination_version_ids: Vec<_> = task_views
         .iter()
         .map(|view| {
             (
@@ -280,7 +280,7 @@ fn task_includes_destination_id_of_newer_replicated_version() {
         })
         .collect();
     assert_eq!(
-        own_and_newer_ids,
+        destination_version_ids,
         [
             (Some("oldest"), Some("newest")),
             (Some("middle"), Some("newest")),
@@ -316,9 +316,9 @@ fn only_one_of_two_gateways_claims_a_task() {
     let mut replica = Replica::new();
     put_version_with_status(&mut replica, "a", Some(Pending));
     let task = pending_tasks(&replica).remove(0);
-    let claim = |holder_lease_id| TaskChange::Claim {
+    let claim_change = |holder_lease_id| TaskChange::Claim {
         revision: Some(task.revision),
-        expected: None,
+        expected_attempt: None,
         attempt: Attempt {
             holder_lease: LeaseId(holder_lease_id),
             expires_ms: 5,
@@ -326,10 +326,11 @@ fn only_one_of_two_gateways_claims_a_task() {
             upload_id: None,
         },
     };
-    let rejections = [1, 2, 1]
-        .map(|holder_lease_id| change_task(&mut replica, &task, claim(holder_lease_id)).err());
+    let rejection_per_claim = [1, 2, 1].map(|holder_lease_id| {
+        change_task(&mut replica, &task, claim_change(holder_lease_id)).err()
+    });
     assert_eq!(
-        rejections,
+        rejection_per_claim,
         [None, Some(IndexRejection::PreconditionFailed), None]
     );
 }
@@ -351,10 +352,10 @@ fn lifecycle_expiry_is_rejected_while_replication_is_pending() {
 }
 
 #[test]
-fn scan_queues_matching_versions_and_lists_a_keys_oldest_first() {
+fn scan_queues_matching_versions_and_older_version_is_listed_first() {
     let mut replica = Replica::new();
-    for number in 0..600 {
-        put_version_with_status(&mut replica, &format!("in/{number:03}"), None);
+    for key_number in 0..600 {
+        put_version_with_status(&mut replica, &format!("in/{key_number:03}"), None);
     }
     put_version_with_status(&mut replica, "in/copy", Some(ReplicationStatus::Replica));
     put_version_with_status(&mut replica, "out", None);
@@ -395,8 +396,8 @@ fn scan_queues_matching_versions_and_lists_a_keys_oldest_first() {
 #[test]
 fn received_version_in_replicated_bucket_is_queued_by_change_or_rescan() {
     let mut replica = Replica::new();
-    for name in ["changed", "unchanged"] {
-        put_version_with_status(&mut replica, name, Some(ReplicationStatus::Replica));
+    for key_name in ["changed", "unchanged"] {
+        put_version_with_status(&mut replica, key_name, Some(ReplicationStatus::Replica));
     }
     let run_scan = |replica: &mut Replica, scan_id, includes_replicas| {
         let filter = RuleFilter {
@@ -424,9 +425,9 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
     replica.apply_fence(Fence::Config(ConfigVersion(2)));
     let mut discard = |config_version| {
         let (bucket, change) = (BUCKET, QueueChange::Discard);
-        replica.apply(&Envelope {
+        replica.apply_envelope(&Envelope {
             id: id(0, 0),
-            config: ConfigVersion(config_version),
+            config_version: ConfigVersion(config_version),
             command: IndexCommand::ChangeReplicationQueue { bucket, change },
         })
     };
@@ -443,15 +444,15 @@ fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
 
 #[test]
 fn split_leaves_each_task_in_the_group_of_its_key() {
-    let mut parent = Replica::new();
-    parent.apply_fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
-    parent
+    let mut parent_replica = Replica::new();
+    parent_replica.apply_fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
+    parent_replica
         .run_command(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
-    parent.backfill_usage(u32::MAX);
+    parent_replica.backfill_usage(u32::MAX);
     let (parent_keys, child_keys) = (find_key_names(5, false), find_key_names(7, true));
     for key_name in parent_keys.iter().chain(&child_keys) {
-        put_version_with_status(&mut parent, key_name, Some(Pending));
+        put_version_with_status(&mut parent_replica, key_name, Some(Pending));
     }
     let add_delete_marker_command = IndexCommand::AddReplicatedMarker {
         bucket: BUCKET,
@@ -460,11 +461,11 @@ fn split_leaves_each_task_in_the_group_of_its_key() {
         marker_params: new_version(),
         deleted_ms: 900,
     };
-    parent
-        .run_command(next_command_id(&parent), add_delete_marker_command)
+    parent_replica
+        .run_command(next_command_id(&parent_replica), add_delete_marker_command)
         .unwrap();
-    let mut child = split_off_child(&mut parent, |_| {});
-    for (replica, task_count) in [(&mut parent, 5), (&mut child, 8)] {
+    let mut child_replica = split_off_child(&mut parent_replica, |_| {});
+    for (replica, task_count) in [(&mut parent_replica, 5), (&mut child_replica, 8)] {
         assert_eq!(pending_tasks(replica).len(), task_count);
         remove_rows_of_other_group(replica);
         assert_eq!(pending_tasks(replica).len(), task_count);

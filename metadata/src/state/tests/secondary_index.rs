@@ -15,22 +15,30 @@ fn shard_index(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
 }
 
-/// Stores a one-stripe object, in the placement group that `sequence` selects. Every fifth object
+/// Stores a one-stripe object, in the placement group that `command_sequence` selects. Every fifth object
 /// has an override.
-fn put_one_stripe_object(replica: &mut Replica, sequence: u64) {
-    let key_name = format!("k{sequence}");
-    let mut command = put_command(id(1, sequence), &key_name, 5, etag(1), Precondition::None);
+fn put_one_stripe_object(replica: &mut Replica, command_sequence: u64) {
+    let key_name = format!("k{command_sequence}");
+    let mut command = put_command(
+        id(1, command_sequence),
+        &key_name,
+        5,
+        etag(1),
+        Precondition::None,
+    );
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
-        stripes[0].group = PlacementGroupId((sequence % PLACEMENT_GROUP_COUNT) as u32);
-        if sequence.is_multiple_of(5) {
-            let index = sequence as usize % 14;
+        stripes[0].group = PlacementGroupId((command_sequence % PLACEMENT_GROUP_COUNT) as u32);
+        if command_sequence.is_multiple_of(5) {
+            let index = command_sequence as usize % 14;
             stripes[0].overrides = vec![PlacementOverride {
                 index: shard_index(index),
                 disk: DiskId(index as u32 % 3),
             }];
         }
     }
-    replica.run_command(id(1, sequence), command).unwrap();
+    replica
+        .run_command(id(1, command_sequence), command)
+        .unwrap();
 }
 
 fn backfill_stripe_index(replica: &mut Replica, limit: u32) {
@@ -52,7 +60,7 @@ fn stripe_rows(replica: &Replica) -> Vec<StripeRow> {
 
 /// Returns the stripe ids from all pages of a `StripesMatching` query, or `None` until the secondary
 /// index has been backfilled.
-fn matching_stripes(
+fn matching_stripe_ids(
     table: &dyn Table,
     selectors: &[StripeSelector],
     limit: u32,
@@ -87,7 +95,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
         StripeSelector::OverridesToDisk(DiskId(1)),
         StripeSelector::OverridesOfSlot(PlacementGroupId(10), shard_index(10)),
     ];
-    assert_eq!(matching_stripes(&replica.table, &selectors, 9), None);
+    assert_eq!(matching_stripe_ids(&replica.table, &selectors, 9), None);
     for sequence in 41..=80 {
         backfill_stripe_index(&mut replica, 2);
         put_one_stripe_object(&mut replica, sequence);
@@ -108,7 +116,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
                 .filter(|_| sequence % 4 == 0)
                 .map(|row| DisplacedShard {
                     stripe: row.id,
-                    index: row.overrides[0].index,
+                    shard_index: row.overrides[0].index,
                     disk: row.overrides[0].disk,
                 });
         let clear_overrides = IndexCommand::ClearOverrides {
@@ -128,9 +136,9 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
     let rows = stripe_rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let matches_selector = |row: &StripeRow, selector: &StripeSelector| match *selector {
-        StripeSelector::Group(group) => row.group == group,
-        StripeSelector::OverridesOfSlot(group, index) => {
-            row.group == group && row.override_for(index).is_some()
+        StripeSelector::Group(group_id) => row.group == group_id,
+        StripeSelector::OverridesOfSlot(group_id, index) => {
+            row.group == group_id && row.override_for(index).is_some()
         }
         StripeSelector::OverridesToDisk(disk) => row
             .overrides
@@ -138,8 +146,8 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
             .any(|shard_override| shard_override.disk == disk),
     };
     let placement_group_ids = (0..PLACEMENT_GROUP_COUNT as u32).map(PlacementGroupId);
-    let slot_selectors = placement_group_ids.clone().flat_map(|group| {
-        (0..14).map(move |index| StripeSelector::OverridesOfSlot(group, shard_index(index)))
+    let slot_selectors = placement_group_ids.clone().flat_map(|group_id| {
+        (0..14).map(move |index| StripeSelector::OverridesOfSlot(group_id, shard_index(index)))
     });
     let all_selectors: Vec<StripeSelector> = placement_group_ids
         .map(StripeSelector::Group)
@@ -162,7 +170,7 @@ fn stripe_index_is_backfilled_during_concurrent_changes() {
             .collect();
         for limit in [1, 3, 1000] {
             assert_eq!(
-                matching_stripes(&replica.table, selectors, limit).as_ref(),
+                matching_stripe_ids(&replica.table, selectors, limit).as_ref(),
                 Some(&expected_ids),
                 "{selectors:?}"
             );
@@ -185,7 +193,7 @@ fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
     let (mut stripe_ids, mut cursor) = (Vec::new(), Some(start_after_id));
     while cursor.is_some() {
         let query = IndexQuery::StripeIds {
-            groups: placement_group_ids.clone(),
+            placement_groups: placement_group_ids.clone(),
             after: cursor,
             up_to: Some(last_id),
             limit: 4,
@@ -245,7 +253,7 @@ fn selector_query_reads_only_matching_rows() {
             row_count,
             seek_count,
         };
-        let stripe_count = matching_stripes(&counting_table, selectors, 512)
+        let stripe_count = matching_stripe_ids(&counting_table, selectors, 512)
             .unwrap()
             .len() as u64;
         (
@@ -265,10 +273,10 @@ fn selector_query_reads_only_matching_rows() {
     // A node repeats this query to find shards that are assigned to it but stored on other disks.
     // Here there are none.
     let slot_selectors: BTreeSet<StripeSelector> = (100..700)
-        .map(|group| {
+        .map(|group_id| {
             StripeSelector::OverridesOfSlot(
-                PlacementGroupId(group),
-                shard_index(group as usize % 14),
+                PlacementGroupId(group_id),
+                shard_index(group_id as usize % 14),
             )
         })
         .collect();

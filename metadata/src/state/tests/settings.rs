@@ -71,11 +71,8 @@ fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
         period: 1,
         is_years: true,
     };
-    let object_lock_change = |default_retention| {
-        BucketChange::ObjectLock(ObjectLock {
-            default: default_retention,
-        })
-    };
+    let object_lock_change =
+        |default_retention| BucketChange::ObjectLock(ObjectLock { default_retention });
     assert_eq!(
         change_bucket(
             &mut group_0,
@@ -172,7 +169,7 @@ fn only_actual_changes_advance_the_config_version() {
     assert_eq!(
         crate::state::rows::GroupHead::load(&replica.table)
             .unwrap()
-            .config,
+            .config_version,
         new_config_version
     );
 
@@ -193,7 +190,7 @@ fn settings_are_removed_with_their_bucket() {
         .unwrap()
         .id;
     let Ok(ClusterSuccess::Closing {
-        deletion_attempt: round,
+        deletion_attempt: attempt_number,
     }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
         panic!()
@@ -206,7 +203,7 @@ fn settings_are_removed_with_their_bucket() {
     group_0
         .run(ClusterCommand::FinishCloseBucket {
             bucket,
-            deletion_attempt: round,
+            deletion_attempt: attempt_number,
             is_empty: true,
         })
         .unwrap();
@@ -252,11 +249,11 @@ fn cluster_time_is_monotonic_and_reaches_other_groups() {
     let cluster_time_ms = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().time_ms;
     assert_eq!(cluster_time_ms(&group_0), 0);
     for (now_ms, expected_time_ms) in [(500, 500), (400, 500), (500, 500), (501, 501)] {
-        let last_fence_number = cluster_overview(&group_0.table).unwrap().last_fence_number;
+        let previous_fence_number = cluster_overview(&group_0.table).unwrap().last_fence_number;
         let previous_time_ms = cluster_time_ms(&group_0);
         group_0.run(ClusterCommand::SetTime { now_ms }).unwrap();
         let new_fence_count =
-            cluster_overview(&group_0.table).unwrap().last_fence_number - last_fence_number;
+            cluster_overview(&group_0.table).unwrap().last_fence_number - previous_fence_number;
         assert_eq!(
             (cluster_time_ms(&group_0), new_fence_count),
             (

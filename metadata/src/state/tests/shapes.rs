@@ -19,13 +19,13 @@ fn shorten_stripe(row: &mut StripeRow, data_shard_count: usize) {
 /// Stores a one-stripe object, after applying `change_row` to its stripe row.
 fn put_with_row_change(
     replica: &mut Replica,
-    sequence: u64,
+    command_sequence: u64,
     size: u64,
     change_row: impl Fn(&mut StripeRow),
 ) -> IndexReply {
-    let key_name = sequence.to_string();
+    let key_name = command_sequence.to_string();
     let mut command = put_command(
-        id(1, sequence),
+        id(1, command_sequence),
         &key_name,
         size,
         etag(1),
@@ -34,7 +34,7 @@ fn put_with_row_change(
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
         stripes.iter_mut().for_each(change_row);
     }
-    replica.run_command(id(1, sequence), command)
+    replica.run_command(id(1, command_sequence), command)
 }
 
 /// Returns how many stripes have 8 data shards and how many have 10, or `None` if too many stripes
@@ -72,10 +72,10 @@ fn stripe_row_with_invalid_shard_layout_is_rejected() {
 #[test]
 fn commit_from_old_map_gets_no_override_for_an_omitted_shard() {
     let (mut replica, epoch) = (Replica::new(), Epoch(2));
-    let moves = [0, 9].map(|index| SlotMove {
+    let moves = [0, 9].map(|shard_index| SlotMove {
         placement_group: PlacementGroupId(0),
-        index: ShardIndex::new(index).unwrap(),
-        from: DiskId(1),
+        shard_index: ShardIndex::new(shard_index).unwrap(),
+        source_disk: DiskId(1),
         destination_disk: DiskId(2),
     });
     replica.apply_fence(Fence::Moves {
@@ -135,24 +135,27 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
         .run_command(id(1, 1), create_upload_command("parts"))
         .unwrap();
     let parts = [(2, id(1, 2), 6 * MIB), (5, id(1, 3), 9)];
-    for (number, id, size) in parts {
+    for (part_number, command_id, size) in parts {
         replica
-            .run_command(id, part_command(id, "parts", upload_id, number, size))
+            .run_command(
+                command_id,
+                put_part_command(command_id, "parts", upload_id, part_number, size),
+            )
             .unwrap();
     }
     replica
         .run_command(
             id(1, 4),
-            complete_command(id(1, 4), "parts", upload_id, &parts),
+            complete_upload_command(id(1, 4), "parts", upload_id, &parts),
         )
         .unwrap();
-    let object_before_restripe = replica.object("parts");
+    let object_before_restripe = replica.object_version_and_size("parts");
     let mut restripe = |sequence, source_version, part_number, size| {
-        let (mut stripes, extents) = stripes(id(1, sequence), size);
+        let (mut stripes, extents) = stripes_with_extents(id(1, sequence), size);
         stripes.iter_mut().for_each(|row| shorten_stripe(row, 8));
         let copy = RestripedCopy {
-            source: source_version,
-            part: part_number,
+            source_manifest_version: source_version,
+            part_number,
             extents,
             stripes,
         };
@@ -186,7 +189,10 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
     );
     replica.drain_release_queue();
     assert_eq!(
-        (shape_counts(&replica), replica.object("parts")),
+        (
+            shape_counts(&replica),
+            replica.object_version_and_size("parts")
+        ),
         (Some([1, 1]), object_before_restripe)
     );
 }
@@ -195,7 +201,7 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
 fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
     let mut group_0 = GroupZero::at_feature_level(Level(3));
     for node in 1..=3 {
-        group_0.register(node, &[node]).unwrap();
+        group_0.register_node(node, &[node]).unwrap();
     }
     group_0
         .run(ClusterCommand::BuildPlacementGroups { count: Some(8) })
@@ -203,11 +209,11 @@ fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
     let node_losses_command = |node_losses| ClusterCommand::SetToleratedNodeLosses { node_losses };
     let data_shard_range = |group_0: &GroupZero| {
         let shapes = cluster_map(&group_0.table).unwrap().allowed_shapes();
-        shapes.start().data_shards()..=shapes.end().data_shards()
+        shapes.start().data_shard_count()..=shapes.end().data_shard_count()
     };
     assert_eq!(
         group_0.run(node_losses_command(1)),
-        Err(ClusterRejection::InvalidNodeLosses)
+        Err(ClusterRejection::InvalidNodeTolerance)
     );
     assert_eq!(data_shard_range(&group_0), 10..=10);
     group_0
@@ -217,7 +223,7 @@ fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
     for invalid_node_losses in [0, 3] {
         assert_eq!(
             group_0.run(node_losses_command(invalid_node_losses)),
-            Err(ClusterRejection::InvalidNodeLosses)
+            Err(ClusterRejection::InvalidNodeTolerance)
         );
     }
     group_0.run(node_losses_command(2)).unwrap();

@@ -7,8 +7,8 @@
 
 use super::cluster::GroupZero;
 use super::{
-    BUCKET, GROUP, MIB, Replica, complete_command, create_upload_command, delete_command, etag, id,
-    key, manifest, part_command, put_command, stripe,
+    BUCKET, GROUP, MIB, Replica, complete_upload_command, create_upload_command, delete_command,
+    etag, id, key, manifest, put_command, put_part_command, stripe_with_extent,
 };
 use crate::state::{
     convert_to_child_tables, is_leaving_usage_counted, is_stripe_index_consistent, is_trimmed,
@@ -26,7 +26,7 @@ use tenfour_types::{
     Body, ConfigVersion, Extent, Level, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot,
 };
 
-const CHILD: MetaGroupId = MetaGroupId(2);
+const CHILD_GROUP: MetaGroupId = MetaGroupId(2);
 
 fn child_key_slots() -> Vec<u16> {
     (0..KEY_SLOTS).skip(1).step_by(2).collect()
@@ -41,7 +41,7 @@ fn moves_to_child(key_name: &str) -> bool {
 pub(super) fn find_key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
-        .filter(|name| moves_to_child(name) == is_moved_to_child)
+        .filter(|key_name| moves_to_child(key_name) == is_moved_to_child)
         .take(count)
         .collect()
 }
@@ -64,13 +64,13 @@ fn list_keys(replica: &Replica) -> Vec<String> {
         .collect()
 }
 
-fn total_live_bytes(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
+fn sum_live_bytes_per_stripe(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
     let mut live_bytes_by_stripe = BTreeMap::new();
-    for (stripe, bytes) in replicas
+    for (stripe_id, bytes) in replicas
         .iter()
         .flat_map(|replica| replica.live_bytes_per_stripe())
     {
-        *live_bytes_by_stripe.entry(stripe).or_default() += bytes;
+        *live_bytes_by_stripe.entry(stripe_id).or_default() += bytes;
     }
     live_bytes_by_stripe
 }
@@ -97,30 +97,30 @@ pub(super) fn split_off_child(
 ) -> Replica {
     parent.apply_fence(Fence::SplitStarted {
         parent: GROUP,
-        child: CHILD,
+        child: CHILD_GROUP,
         moving_key_slots: child_key_slots(),
     });
     parent
         .run_command(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
         .unwrap();
     concurrent_writes(parent);
-    while !is_leaving_usage_counted(&parent.table, CHILD).unwrap() {
+    while !is_leaving_usage_counted(&parent.table, CHILD_GROUP).unwrap() {
         parent
             .run_command(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
             .unwrap();
     }
-    assert_eq!(split_log_index(&parent.table, CHILD).unwrap(), None);
-    let slot_owners = (0..KEY_SLOTS)
-        .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
+    assert_eq!(split_log_index(&parent.table, CHILD_GROUP).unwrap(), None);
+    let key_slot_owners = (0..KEY_SLOTS)
+        .map(|slot| if slot % 2 == 1 { CHILD_GROUP } else { GROUP })
         .collect();
     parent.apply_fence(Fence::Split {
         parent: GROUP,
-        child: CHILD,
-        key_slot_owners: slot_owners,
+        child: CHILD_GROUP,
+        key_slot_owners,
         config_version: ConfigVersion(0),
     });
     assert_eq!(
-        split_log_index(&parent.table, CHILD).unwrap(),
+        split_log_index(&parent.table, CHILD_GROUP).unwrap(),
         Some(parent.applied_index)
     );
     let mut child = Replica {
@@ -130,7 +130,7 @@ pub(super) fn split_off_child(
         changes_per_command: Vec::new(),
     };
     for _ in 0..2 {
-        convert_to_child_tables(&mut child.table, CHILD).unwrap();
+        convert_to_child_tables(&mut child.table, CHILD_GROUP).unwrap();
     }
     child
 }
@@ -174,7 +174,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             .unwrap();
     }
     // Two objects share a stripe: one stays in the parent, and the other moves to the child.
-    let (shared_stripe, _) = stripe(id(1, 500), 0, 100);
+    let (shared_stripe, _) = stripe_with_extent(id(1, 500), 0, 100);
     for (key_name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
         let put_id = next_command_id();
         let extent = Extent {
@@ -196,24 +196,24 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     // Start three multipart uploads. Complete the first, and leave the other two in progress.
     let upload_ids: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
         .map(|key_name| {
-            let (create_id, part_command_id) = (next_command_id(), next_command_id());
+            let (create_id, put_part_id) = (next_command_id(), next_command_id());
             parent
                 .run_command(create_id, create_upload_command(key_name))
                 .unwrap();
             let upload_id = UploadId(create_id);
             parent
                 .run_command(
-                    part_command_id,
-                    part_command(part_command_id, key_name, upload_id, 1, 11 * MIB),
+                    put_part_id,
+                    put_part_command(put_part_id, key_name, upload_id, 1, 11 * MIB),
                 )
                 .unwrap();
             if *key_name == child_keys[1] {
                 let complete_id = next_command_id();
-                let parts = [(1, part_command_id, 11 * MIB)];
+                let parts = [(1, put_part_id, 11 * MIB)];
                 parent
                     .run_command(
                         complete_id,
-                        complete_command(complete_id, key_name, upload_id, &parts),
+                        complete_upload_command(complete_id, key_name, upload_id, &parts),
                     )
                     .unwrap();
             }
@@ -243,7 +243,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         changes_per_command: Vec::new(),
     };
     untrimmed_replica.drain_release_queue();
-    let expected_live_bytes = total_live_bytes(&[&untrimmed_replica]);
+    let expected_live_bytes = sum_live_bytes_per_stripe(&[&untrimmed_replica]);
     for replica in [&parent, &child] {
         assert_consistent(replica);
     }
@@ -256,7 +256,10 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             (list_keys(&parent), list_keys(&child)),
             (parent_keys.clone(), child_keys.clone())
         );
-        assert_eq!(child.object(&child_keys[3]), Some((concurrent_put_id, 9)));
+        assert_eq!(
+            child.object_version_and_size(&child_keys[3]),
+            Some((concurrent_put_id, 9))
+        );
         remove_rows_of_other_group(&mut parent);
         remove_rows_of_other_group(&mut child);
     }
@@ -265,7 +268,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         assert_consistent(replica);
     }
     assert_eq!(
-        total_live_bytes(&[&parent, &child]),
+        sum_live_bytes_per_stripe(&[&parent, &child]),
         expected_live_bytes,
         "every extent should be counted in exactly one group"
     );
@@ -283,23 +286,24 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 
     // An upload continues in the child, which now owns its object key. This works even if the new
     // part's stripe ids contain the parent's group id.
-    let part_command_id = next_command_id();
-    let command = part_command(part_command_id, &child_keys[2], upload_ids[1], 2, 5);
-    child.run_command(part_command_id, command.clone()).unwrap();
-    let rejected_id = next_command_id();
-    let misrouted_command = part_command(rejected_id, &child_keys[2], upload_ids[1], 2, 5);
+    let put_part_id = next_command_id();
+    let command = put_part_command(put_part_id, &child_keys[2], upload_ids[1], 2, 5);
+    child.run_command(put_part_id, command.clone()).unwrap();
+    let misrouted_command_id = next_command_id();
+    let misrouted_command =
+        put_part_command(misrouted_command_id, &child_keys[2], upload_ids[1], 2, 5);
     // The parent rejects a part for a key that has moved. It does not record the rejection, so the
     // same command can be resent to the child.
     for _ in 0..2 {
-        let error = parent
-            .run_command(rejected_id, misrouted_command.clone())
+        let rejection = parent
+            .run_command(misrouted_command_id, misrouted_command.clone())
             .unwrap_err();
         assert!(
             matches!(
-                error,
+                rejection,
                 IndexRejection::Malformed(_) | IndexRejection::KeyMoved
             ),
-            "{error}"
+            "{rejection}"
         );
     }
 }
@@ -323,13 +327,13 @@ fn recorded_replies_survive_split_and_child_accepts_new_commands() {
     child
         .run_command(delete_id, delete_command(key_name))
         .unwrap();
-    assert_eq!(child.object(key_name), None);
+    assert_eq!(child.object_version_and_size(key_name), None);
     assert_eq!(
         child.readable_bytes(key_name, put_id),
         Some(7),
         "a read that started in the parent should be able to continue"
     );
-    let stripe_ids = vec![stripe(put_id, 0, 7).0.id];
+    let stripe_ids = vec![stripe_with_extent(put_id, 0, 7).0.id];
     let query_stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
         stripes: stripe_ids.clone(),
     }) {
@@ -366,8 +370,8 @@ fn split_preserves_total_quota() {
             .unwrap();
     }
     let share = QuotaShare {
-        objects: Some(10),
-        bytes: None,
+        max_objects: Some(10),
+        max_bytes: None,
     };
     parent.apply_fence(Fence::QuotaShares {
         bucket: BUCKET,
@@ -381,8 +385,8 @@ fn split_preserves_total_quota() {
             bytes: 10 * object_count,
         },
         share: QuotaShare {
-            objects: Some(max_objects),
-            bytes: None,
+            max_objects: Some(max_objects),
+            max_bytes: None,
         },
         share_revision: 4,
     };
@@ -409,13 +413,13 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
             )
             .unwrap();
     }
-    let slot_owners = (0..KEY_SLOTS)
-        .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
+    let key_slot_owners = (0..KEY_SLOTS)
+        .map(|slot| if slot % 2 == 1 { CHILD_GROUP } else { GROUP })
         .collect();
     parent.apply_fence(Fence::Split {
         parent: GROUP,
-        child: CHILD,
-        key_slot_owners: slot_owners,
+        child: CHILD_GROUP,
+        key_slot_owners,
         config_version: ConfigVersion(7),
     });
     let mut child = Replica {
@@ -424,7 +428,7 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
         last_fence_number: parent.last_fence_number,
         changes_per_command: Vec::new(),
     };
-    convert_to_child_tables(&mut child.table, CHILD).unwrap();
+    convert_to_child_tables(&mut child.table, CHILD_GROUP).unwrap();
     assert_eq!(parent.usage(), None);
     for (replica, objects) in [(&mut parent, 2), (&mut child, 3)] {
         replica.backfill_usage(u32::MAX);
@@ -445,12 +449,15 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     };
     let envelope = tenfour_metadata_client::api::Envelope {
         id: id(1, 99),
-        config: ConfigVersion(7),
+        config_version: ConfigVersion(7),
         command,
     };
-    assert_eq!(parent.apply(&envelope), Err(IndexRejection::KeyMoved));
+    assert_eq!(
+        parent.apply_envelope(&envelope),
+        Err(IndexRejection::KeyMoved)
+    );
     assert!(
-        child.apply(&envelope).is_ok(),
+        child.apply_envelope(&envelope).is_ok(),
         "the child should accept the command that the parent rejected, under the same id"
     );
 }
@@ -459,7 +466,7 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
 fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
     // Below feature level 4, the split must give the same shares as older releases do, where the
     // child gets no limit.
-    for (level, expected_limits) in [(3, [Some(11), None]), (4, [Some(5), Some(6)])] {
+    for (level, expected_object_limits) in [(3, [Some(11), None]), (4, [Some(5), Some(6)])] {
         let mut group_0 = GroupZero::at_feature_level(Level(level));
         let child_group = MetaGroupId(3);
         for command in [
@@ -485,8 +492,8 @@ fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
         let mut parent = Replica::new();
         parent.backfill_usage(u32::MAX);
         let share = QuotaShare {
-            objects: Some(11),
-            bytes: None,
+            max_objects: Some(11),
+            max_bytes: None,
         };
         parent.apply_fence(Fence::QuotaShares {
             bucket: BUCKET,
@@ -501,10 +508,10 @@ fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
             changes_per_command: Vec::new(),
         };
         convert_to_child_tables(&mut child.table, child_group).unwrap();
-        let limits = [parent, child].map(|mut replica| {
+        let object_limits = [parent, child].map(|mut replica| {
             replica.backfill_usage(u32::MAX);
-            bucket_usage(&replica).share.objects
+            bucket_usage(&replica).share.max_objects
         });
-        assert_eq!(limits, expected_limits, "level {level}");
+        assert_eq!(object_limits, expected_object_limits, "level {level}");
     }
 }

@@ -33,9 +33,9 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
     ]);
     for iteration in 0..40u64 {
         let puts = (0..8).map(|put_index| {
-            let id = id(1, iteration * 8 + put_index + 1);
+            let command_id = id(1, iteration * 8 + put_index + 1);
             put_envelope(
-                id,
+                command_id,
                 &format!("key-{}", (iteration * 5 + put_index * 3) % 50),
                 1 + put_index * 4 * MIB,
                 etag(put_index),
@@ -61,18 +61,21 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
     }
     let upload_id = UploadId(id(1, 20_000));
     apply_batch(vec![envelope(upload_id.0, create_upload_command("big"))]);
-    let parts = (1..=900).map(|number| {
-        let id = id(1, 20_000 + u64::from(number));
-        envelope(id, part_command(id, "big", upload_id, number, 5 * MIB))
+    let put_part_envelopes = (1..=900).map(|part_number| {
+        let command_id = id(1, 20_000 + u64::from(part_number));
+        envelope(
+            command_id,
+            put_part_command(command_id, "big", upload_id, part_number, 5 * MIB),
+        )
     });
-    apply_batch(parts.collect());
+    apply_batch(put_part_envelopes.collect());
     // A manifest with 900 parts tests the storage of large row values.
-    let parts: Vec<_> = (1..=900)
-        .map(|number| (number, id(1, 20_000 + u64::from(number)), 5 * MIB))
+    let listed_parts: Vec<_> = (1..=900)
+        .map(|part_number| (part_number, id(1, 20_000 + u64::from(part_number)), 5 * MIB))
         .collect();
     apply_batch(vec![envelope(
         id(1, 30_000),
-        complete_command(id(1, 30_000), "big", upload_id, &parts),
+        complete_upload_command(id(1, 30_000), "big", upload_id, &listed_parts),
     )]);
     replies
 }

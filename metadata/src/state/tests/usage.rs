@@ -3,7 +3,7 @@
 //! arbitrary command sequences is checked in `model.rs`.
 
 use super::cluster::{GroupZero, empty_replica};
-use super::versions::{delete_version, put_version};
+use super::versions::{delete_version_command, put_version_command};
 use super::*;
 use crate::state::{cluster_config, is_usage_consistent};
 use tenfour_metadata_client::api::cluster::{
@@ -16,7 +16,13 @@ use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 fn set_quota_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
     let shares = vec![
         (MetaGroupId(2), QuotaShare::default()),
-        (GROUP, QuotaShare { objects, bytes }),
+        (
+            GROUP,
+            QuotaShare {
+                max_objects: objects,
+                max_bytes: bytes,
+            },
+        ),
     ];
     replica.apply_fence(Fence::QuotaShares {
         bucket: BUCKET,
@@ -32,8 +38,8 @@ fn quota_exceeded(added_objects: u64, added_bytes: u64) -> IndexReply {
     }))
 }
 
-fn put(replica: &mut Replica, sequence: u64, key_name: &str, size: u64) -> IndexReply {
-    replica.apply(&put_envelope(id(1, sequence), key_name, size, etag(1)))
+fn put_object(replica: &mut Replica, sequence: u64, key_name: &str, size: u64) -> IndexReply {
+    replica.apply_envelope(&put_envelope(id(1, sequence), key_name, size, etag(1)))
 }
 
 #[test]
@@ -41,20 +47,20 @@ fn quota_share_is_enforced_to_the_byte() {
     let mut replica = Replica::new();
     replica.backfill_usage(u32::MAX);
     set_quota_share(&mut replica, Some(2), Some(10));
-    assert_eq!(put(&mut replica, 1, "a", 11), quota_exceeded(1, 11));
-    put(&mut replica, 2, "a", 7).unwrap();
-    assert_eq!(put(&mut replica, 3, "b", 4), quota_exceeded(1, 4));
+    assert_eq!(put_object(&mut replica, 1, "a", 11), quota_exceeded(1, 11));
+    put_object(&mut replica, 2, "a", 7).unwrap();
+    assert_eq!(put_object(&mut replica, 3, "b", 4), quota_exceeded(1, 4));
     assert_eq!(
         replica.row_count(Space::Stripes),
         1,
         "a rejected PUT should leave no stripe row"
     );
-    put(&mut replica, 4, "a", 10).unwrap();
-    assert_eq!(put(&mut replica, 5, "a", 11), quota_exceeded(0, 1));
-    put(&mut replica, 6, "b", 0).unwrap();
-    assert_eq!(put(&mut replica, 7, "c", 0), quota_exceeded(1, 0));
+    put_object(&mut replica, 4, "a", 10).unwrap();
+    assert_eq!(put_object(&mut replica, 5, "a", 11), quota_exceeded(0, 1));
+    put_object(&mut replica, 6, "b", 0).unwrap();
+    assert_eq!(put_object(&mut replica, 7, "c", 0), quota_exceeded(1, 0));
     assert_eq!(
-        put(&mut replica, 5, "a", 11),
+        put_object(&mut replica, 5, "a", 11),
         quota_exceeded(0, 1),
         "a retried command should get its original rejection"
     );
@@ -62,16 +68,16 @@ fn quota_share_is_enforced_to_the_byte() {
     // When usage already exceeds the group's quota share, writes that do not increase usage are
     // still accepted.
     set_quota_share(&mut replica, Some(0), Some(0));
-    put(&mut replica, 8, "a", 9).unwrap();
-    assert_eq!(put(&mut replica, 9, "a", 10), quota_exceeded(0, 1));
+    put_object(&mut replica, 8, "a", 9).unwrap();
+    assert_eq!(put_object(&mut replica, 9, "a", 10), quota_exceeded(0, 1));
     replica.run_command(id(1, 10), delete_command("a")).unwrap();
-    assert_eq!(replica.usage(), Some(Usage::object(0)));
+    assert_eq!(replica.usage(), Some(Usage::of_object(0)));
     replica.apply_fence(Fence::QuotaShares {
         bucket: BUCKET,
         revision: 2,
         shares: Vec::new(),
     });
-    put(&mut replica, 11, "a", 100).unwrap();
+    put_object(&mut replica, 11, "a", 100).unwrap();
 }
 
 #[test]
@@ -86,25 +92,28 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     let mut put_part = |sequence, part_number, size| {
         replica.run_command(
             id(1, sequence),
-            part_command(id(1, sequence), "k", upload_id, part_number, size),
+            put_part_command(id(1, sequence), "k", upload_id, part_number, size),
         )
     };
     put_part(2, 1, 6 * MIB).unwrap();
     assert_eq!(put_part(3, 2, 5 * MIB), quota_exceeded(0, 5 * MIB));
     put_part(4, 2, 4 * MIB).unwrap();
     put_part(5, 1, 5 * MIB).unwrap();
-    assert_eq!(replica.usage(), Some(Usage::parts(9 * MIB)));
-    let completion = complete_command(id(1, 6), "k", upload_id, &[(1, id(1, 5), 5 * MIB)]);
+    assert_eq!(replica.usage(), Some(Usage::of_parts(9 * MIB)));
+    let completion = complete_upload_command(id(1, 6), "k", upload_id, &[(1, id(1, 5), 5 * MIB)]);
     replica.run_command(id(1, 6), completion).unwrap();
-    assert_eq!(replica.usage(), Some(Usage::object(5 * MIB)));
+    assert_eq!(replica.usage(), Some(Usage::of_object(5 * MIB)));
     let other_upload_id = UploadId(id(1, 7));
     replica
         .run_command(other_upload_id.0, create_upload_command("l"))
         .unwrap();
     replica
-        .run_command(id(1, 8), part_command(id(1, 8), "l", other_upload_id, 1, 3))
+        .run_command(
+            id(1, 8),
+            put_part_command(id(1, 8), "l", other_upload_id, 1, 3),
+        )
         .unwrap();
-    let completion = complete_command(id(1, 9), "l", other_upload_id, &[(1, id(1, 8), 3)]);
+    let completion = complete_upload_command(id(1, 9), "l", other_upload_id, &[(1, id(1, 8), 3)]);
     assert_eq!(
         replica.run_command(id(1, 9), completion),
         quota_exceeded(1, 0),
@@ -114,10 +123,10 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     replica
         .run_command(
             id(1, 11),
-            complete_command(id(1, 11), "l", other_upload_id, &[(1, id(1, 8), 3)]),
+            complete_upload_command(id(1, 11), "l", other_upload_id, &[(1, id(1, 8), 3)]),
         )
         .unwrap();
-    assert_eq!(replica.usage(), Some(Usage::object(3)));
+    assert_eq!(replica.usage(), Some(Usage::of_object(3)));
 }
 
 #[test]
@@ -126,10 +135,10 @@ fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
     replica.backfill_usage(u32::MAX);
     set_quota_share(&mut replica, Some(2), Some(10));
     let put_new_version = |replica: &mut Replica, sequence| {
-        let id = id(1, sequence);
+        let command_id = id(1, sequence);
         replica.run_command(
-            id,
-            put_version(id, "k", Versioning::Enabled, Attributes::default()),
+            command_id,
+            put_version_command(command_id, "k", Versioning::Enabled, Attributes::default()),
         )
     };
     let Ok(IndexSuccess::Version(first_version_id)) = put_new_version(&mut replica, 1) else {
@@ -138,7 +147,7 @@ fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
     put_new_version(&mut replica, 2).unwrap();
     assert_eq!(put_new_version(&mut replica, 3), quota_exceeded(1, 5));
     replica
-        .run_command(id(1, 4), delete_version("k", None))
+        .run_command(id(1, 4), delete_version_command("k", None))
         .unwrap();
     assert_eq!(
         replica.usage(),
@@ -151,7 +160,7 @@ fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
     replica
         .run_command(
             id(1, 5),
-            delete_version("k", Some(VersionRef::Id(first_version_id))),
+            delete_version_command("k", Some(VersionRef::Id(first_version_id))),
         )
         .unwrap();
     assert_eq!(
@@ -167,21 +176,24 @@ fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
 fn usage_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
     for sequence in 1..=40 {
-        put(&mut replica, sequence, &format!("k{sequence}"), sequence).unwrap();
+        put_object(&mut replica, sequence, &format!("k{sequence}"), sequence).unwrap();
     }
     let upload_id = UploadId(id(1, 41));
     replica
         .run_command(upload_id.0, create_upload_command("u"))
         .unwrap();
     replica
-        .run_command(id(1, 42), part_command(id(1, 42), "u", upload_id, 1, 1000))
+        .run_command(
+            id(1, 42),
+            put_part_command(id(1, 42), "u", upload_id, 1, 1000),
+        )
         .unwrap();
     assert_eq!(replica.usage(), None);
     let mut iterations_during_backfill = 0;
     for sequence in 43..=82 {
         iterations_during_backfill += u64::from(replica.usage().is_none());
         replica.backfill_usage(1);
-        put(
+        put_object(
             &mut replica,
             sequence,
             &format!("k{}", 3 * sequence % 60),
@@ -197,7 +209,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
         replica
             .run_command(
                 id(2, 100 + sequence),
-                part_command(id(2, 100 + sequence), "u", upload_id, 2, 5),
+                put_part_command(id(2, 100 + sequence), "u", upload_id, 2, 5),
             )
             .unwrap();
         assert!(is_usage_consistent(&replica.table).unwrap());
@@ -224,9 +236,12 @@ fn upload_with_many_parts_takes_a_whole_backfill_step() {
             .run_command(upload_id.0, create_upload_command(key_name))
             .unwrap();
         for part_number in 1..=3 {
-            let id = id(1, first_sequence + u64::from(part_number));
+            let command_id = id(1, first_sequence + u64::from(part_number));
             replica
-                .run_command(id, part_command(id, key_name, upload_id, part_number, 1))
+                .run_command(
+                    command_id,
+                    put_part_command(command_id, key_name, upload_id, part_number, 1),
+                )
                 .unwrap();
         }
     }
@@ -236,7 +251,7 @@ fn upload_with_many_parts_takes_a_whole_backfill_step() {
     replica.backfill_usage(4);
     assert_eq!(replica.usage(), None);
     replica.backfill_usage(4);
-    assert_eq!(replica.usage(), Some(Usage::parts(6)));
+    assert_eq!(replica.usage(), Some(Usage::of_parts(6)));
 }
 
 #[test]
@@ -252,25 +267,25 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
     let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(create_command) else {
         panic!("CreateBucket did not return a bucket")
     };
-    let bucket = bucket.id;
-    let distribute_quota = |quota, bucket, revision, share_bytes| {
+    let bucket_id = bucket.id;
+    let distribute_quota = |quota, bucket, expected_revision, share_bytes| {
         let quota_share = QuotaShare {
-            objects: None,
-            bytes: Some(share_bytes),
+            max_objects: None,
+            max_bytes: Some(share_bytes),
         };
         ClusterCommand::DistributeQuota {
             bucket,
             quota,
-            revision,
+            expected_revision,
             shares: vec![(GROUP, quota_share)],
         }
     };
     let old_quota = Quota {
-        bytes: Some(100),
+        max_bytes: Some(100),
         ..Quota::default()
     };
     let new_quota = Quota {
-        bytes: Some(60),
+        max_bytes: Some(60),
         ..Quota::default()
     };
     for quota in [old_quota, new_quota] {
@@ -280,26 +295,29 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
         );
         let change = BucketChange::Document { name, text };
         group_0
-            .run(ClusterCommand::ChangeBucket { bucket, change })
+            .run(ClusterCommand::ChangeBucket {
+                bucket: bucket_id,
+                change,
+            })
             .unwrap();
     }
     let distribute_new_quota =
         |bucket, revision, share_bytes| distribute_quota(new_quota, bucket, revision, share_bytes);
     assert_eq!(
-        group_0.run(distribute_quota(old_quota, bucket, 0, 100)),
+        group_0.run(distribute_quota(old_quota, bucket_id, 0, 100)),
         Err(ClusterRejection::QuotaChanged),
         "shares computed from the old quota should be rejected"
     );
     assert_eq!(
-        group_0.run(distribute_new_quota(bucket, 0, 5)),
+        group_0.run(distribute_new_quota(bucket_id, 0, 5)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        group_0.run(distribute_new_quota(bucket, 0, 50)),
+        group_0.run(distribute_new_quota(bucket_id, 0, 50)),
         Err(ClusterRejection::QuotaChanged)
     );
     assert_eq!(
-        group_0.run(distribute_new_quota(bucket, 1, 6)),
+        group_0.run(distribute_new_quota(bucket_id, 1, 6)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
@@ -309,23 +327,23 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
     group_0.deliver_pending_fences(GROUP, &mut replica);
     replica.backfill_usage(u32::MAX);
     let revision_and_byte_share = |replica: &Replica| match replica.query(&IndexQuery::Usage {
-        buckets: vec![bucket],
+        buckets: vec![bucket_id],
     }) {
-        IndexResponse::Usage(Some(usage)) => (usage[0].share_revision, usage[0].share.bytes),
+        IndexResponse::Usage(Some(usage)) => (usage[0].share_revision, usage[0].share.max_bytes),
         other => panic!("{other:?}"),
     };
     assert_eq!(revision_and_byte_share(&replica), (2, Some(6)));
 
     let Ok(ClusterSuccess::Closing {
-        deletion_attempt: round,
-    }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+        deletion_attempt: attempt_number,
+    }) = group_0.run(ClusterCommand::CloseBucket { bucket: bucket_id })
     else {
         panic!()
     };
     group_0
         .run(ClusterCommand::FinishCloseBucket {
-            bucket,
-            deletion_attempt: round,
+            bucket: bucket_id,
+            deletion_attempt: attempt_number,
             is_empty: true,
         })
         .unwrap();
@@ -334,7 +352,7 @@ fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
 }
 
 #[test]
-fn users_bucket_count_limit_is_enforced_and_removed_with_the_user() {
+fn bucket_limit_of_user_is_enforced_and_removed_with_the_user() {
     let mut group_0 = GroupZero::new();
     let new_user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
@@ -387,7 +405,7 @@ fn users_bucket_count_limit_is_enforced_and_removed_with_the_user() {
         quota_count(&cluster_config(&group_0.table).unwrap().identities),
         0
     );
-    for name in ["two", "three"] {
-        create_bucket(&mut group_0, name).unwrap();
+    for bucket_name in ["two", "three"] {
+        create_bucket(&mut group_0, bucket_name).unwrap();
     }
 }

@@ -2,7 +2,7 @@
 //! of a listing.
 
 use super::listing::CountingTable;
-use super::versions::{delete_version, list_all_versions, put_version};
+use super::versions::{delete_version_command, list_all_versions, put_version_command};
 use super::*;
 use crate::state::keys;
 use crate::state::rows::VersionRow;
@@ -26,8 +26,8 @@ fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
             Versioning::Enabled
         };
         let command = match step_kind {
-            1 => delete_version(key_name, None),
-            _ => put_version(command_id, key_name, versioning, Attributes::default()),
+            1 => delete_version_command(key_name, None),
+            _ => put_version_command(command_id, key_name, versioning, Attributes::default()),
         };
         replica.run_command(command_id, command).unwrap();
     }
@@ -71,7 +71,7 @@ fn naive_listing(
     all_versions: &[VersionListEntry],
     request: &VersionsRequest,
 ) -> (Vec<VersionListEntry>, bool) {
-    let is_after_pagination_marker = |key: &str, id: VersionId| {
+    let is_after_pagination_marker = |key: &str, version_id: VersionId| {
         let Some((key_marker, version_marker)) = &request.after else {
             return true;
         };
@@ -86,18 +86,19 @@ fn naive_listing(
             }
             _ => None,
         });
-        let marker_order = match version_marker {
+        let marker_sequence = match version_marker {
             None => None,
             Some(VersionRef::Id(marker_id)) => Some(marker_id.sequence),
             // If the pagination marker names a null version that no longer exists, all versions of
             // that key are listed again.
             Some(VersionRef::Null | VersionRef::Foreign(_)) => {
-                Some(null_version_id.map_or(u64::MAX, |null_version_id| null_version_id.sequence))
+                Some(null_version_id.map_or(u64::MAX, |id| id.sequence))
             }
         };
         key > key_marker.as_str()
             || (key == key_marker
-                && marker_order.is_some_and(|marker_order| id.sequence < marker_order))
+                && marker_sequence
+                    .is_some_and(|marker_sequence| version_id.sequence < marker_sequence))
     };
     let mut entries = Vec::new();
     for entry in all_versions {
@@ -121,7 +122,7 @@ fn naive_listing(
     (entries, has_more)
 }
 
-fn any_steps() -> impl Strategy<Value = Vec<(String, u8)>> {
+fn steps_strategy() -> impl Strategy<Value = Vec<(String, u8)>> {
     prop::collection::vec(("[ab/\\x00é]{1,3}", 0..4u8), 1..40)
 }
 
@@ -130,7 +131,7 @@ proptest! {
 
     #[test]
     fn version_listing_page_matches_model(
-        steps in any_steps(),
+        steps in steps_strategy(),
         prefix in "[ab/é]{0,2}",
         delimiter in prop::option::of("/|é|b|\\x00|"),
         after in prop::option::of((any::<Index>(), 0..5u8)),
@@ -145,7 +146,7 @@ proptest! {
                 // Delete the version that the pagination marker names. A client that empties a
                 // bucket does this: it deletes each page of versions, then continues after the last
                 // one.
-                replica.run_command(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
+                replica.run_command(id(1, 1000), delete_version_command(&entry.key, Some(version))).unwrap();
             }
             let version = match marker_kind {
                 0 => None,
@@ -156,11 +157,11 @@ proptest! {
         });
         let request = VersionsRequest { prefix, delimiter, after, ..versions_request(None, limit) };
         let page = list_versions(&replica.table, &request);
-        prop_assert_eq!((page.entries, page.is_truncated), naive_listing(&list_all_versions(&replica), &request));
+        prop_assert_eq!((page.entries, page.has_more), naive_listing(&list_all_versions(&replica), &request));
     }
 
     #[test]
-    fn concatenated_version_pages_equal_full_listing(steps in any_steps(), has_delimiter: bool, page_size in 1..5u32) {
+    fn concatenated_version_pages_equal_full_listing(steps in steps_strategy(), has_delimiter: bool, page_size in 1..5u32) {
         let replica = replica_with_versions(&steps);
         let delimiter = has_delimiter.then_some("/");
         let full_listing = list_versions(&replica.table, &versions_request(delimiter, 1000)).entries;
@@ -174,7 +175,7 @@ proptest! {
                 VersionListEntry::CommonPrefix(prefix) => (prefix.clone(), None),
             });
             paged_entries.extend(page.entries);
-            if !page.is_truncated {
+            if !page.has_more {
                 break;
             }
         }
@@ -196,7 +197,7 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
             is_marker: true,
             ..Attributes::default()
         };
-        let row_key = keys::noncurrent(BUCKET, &key_name, attributes.id);
+        let row_key = keys::noncurrent_version(BUCKET, &key_name, attributes.id);
         VersionRow {
             attributes,
             manifest,
@@ -207,20 +208,24 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     let counting_table = CountingTable {
         table: &table,
         seek_count: Cell::new(0),
-        rows: Cell::new(0),
+        visited_row_count: Cell::new(0),
     };
     let page = list_versions(&counting_table, &versions_request(Some("/"), 1000));
-    assert_eq!((page.entries.len(), page.is_truncated), (10, false));
-    let (seek_count, visited_row_count) =
-        (counting_table.seek_count.take(), counting_table.rows.take());
+    assert_eq!((page.entries.len(), page.has_more), (10, false));
+    let (seek_count, visited_row_count) = (
+        counting_table.seek_count.take(),
+        counting_table.visited_row_count.take(),
+    );
     assert!(
         seek_count <= 25 && visited_row_count <= 60,
         "{seek_count} seeks, {visited_row_count} rows"
     );
 
     let page = list_versions(&counting_table, &versions_request(None, 1000));
-    assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
-    assert!(counting_table.seek_count.take() <= 5 && counting_table.rows.take() <= 1002);
+    assert_eq!((page.entries.len(), page.has_more), (1000, true));
+    assert!(
+        counting_table.seek_count.take() <= 5 && counting_table.visited_row_count.take() <= 1002
+    );
 
     // An object listing does not read the rows of keys whose current version is a delete marker.
     let list_request = ListRequest {
@@ -239,7 +244,7 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     };
     assert_eq!((page.entries.len(), page.has_more), (0, false));
     assert!(
-        counting_table.rows.take() <= 1,
+        counting_table.visited_row_count.take() <= 1,
         "the cost should not depend on the number of delete markers"
     );
 }

@@ -21,36 +21,36 @@ const RETENTION_MS: u64 = 100;
 #[derive(Clone, Debug)]
 enum Op {
     Put {
-        name: usize,
+        key_index: usize,
         attributes_choice: usize,
-        precondition: usize,
+        precondition_choice: usize,
     },
     Delete {
-        name: usize,
+        key_index: usize,
         version_choice: usize,
         condition_choice: usize,
         bypass_governance: bool,
     },
     ChangeAttributes {
-        name: usize,
+        key_index: usize,
         version_choice: usize,
         change_choice: usize,
         bypass_governance: bool,
     },
     CreateUpload {
-        name: usize,
+        key_index: usize,
     },
     PutPart {
-        upload: usize,
-        number: u32,
+        upload_index_from_newest: usize,
+        part_number: u32,
         bytes: u64,
     },
     Complete {
-        upload: usize,
+        upload_index_from_newest: usize,
         attributes_kind: usize,
     },
     ResendCommand {
-        command_age: usize,
+        command_index_from_newest: usize,
     },
     PublishReadWatermark {
         lease_id: u64,
@@ -67,20 +67,20 @@ enum Op {
     },
 }
 
-fn any_ops() -> impl Strategy<Value = Vec<Op>> {
+fn ops_strategy() -> impl Strategy<Value = Vec<Op>> {
     let (name, version_choice, upload) = (0..KEY_NAMES.len(), 0..6usize, 0..3usize);
     let op = prop_oneof![
         10 => (name.clone(), 0..9usize, 0..9usize)
-            .prop_map(|(name, attributes_kind, precondition)| Op::Put { name, attributes_choice: attributes_kind, precondition }),
+            .prop_map(|(name, attributes_kind, precondition)| Op::Put { key_index: name, attributes_choice: attributes_kind, precondition_choice: precondition }),
         8 => (name.clone(), version_choice.clone(), 0..12usize, any::<bool>())
-            .prop_map(|(name, version_choice, condition, bypass_governance)| Op::Delete { name, version_choice, condition_choice: condition, bypass_governance }),
+            .prop_map(|(name, version_choice, condition, bypass_governance)| Op::Delete { key_index: name, version_choice, condition_choice: condition, bypass_governance }),
         4 => (name.clone(), version_choice, 0..7usize, any::<bool>())
-            .prop_map(|(name, version_choice, change, bypass_governance)| Op::ChangeAttributes { name, version_choice, change_choice: change, bypass_governance }),
-        2 => name.prop_map(|name| Op::CreateUpload { name }),
+            .prop_map(|(name, version_choice, change, bypass_governance)| Op::ChangeAttributes { key_index: name, version_choice, change_choice: change, bypass_governance }),
+        2 => name.prop_map(|name| Op::CreateUpload { key_index: name }),
         3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
-            .prop_map(|(upload, number, bytes)| Op::PutPart { upload, number, bytes }),
-        3 => (upload, 0..9usize).prop_map(|(upload, attributes_kind)| Op::Complete { upload, attributes_kind }),
-        5 => (0..64usize).prop_map(|age| Op::ResendCommand { command_age: age }),
+            .prop_map(|(upload, number, bytes)| Op::PutPart { upload_index_from_newest: upload, part_number: number, bytes }),
+        3 => (upload, 0..9usize).prop_map(|(upload, attributes_kind)| Op::Complete { upload_index_from_newest: upload, attributes_kind }),
+        5 => (0..64usize).prop_map(|age| Op::ResendCommand { command_index_from_newest: age }),
         4 => (1..3u64).prop_map(|lease| Op::PublishReadWatermark { lease_id: lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::SetVersioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
@@ -162,19 +162,19 @@ struct Model {
 }
 
 impl Model {
-    /// Applies a command to the model. `assigned_id` is the id that the replica assigned to the new
+    /// Applies a command to the model. `assigned_version_id` is the id that the replica assigned to the new
     /// version, if the command created one. The model does not predict version ids; it only checks
     /// that the new one sorts as the newest.
     fn apply(
         &mut self,
         envelope: &Envelope<IndexCommand>,
-        assigned_id: VersionId,
+        assigned_version_id: VersionId,
         log_index: u64,
     ) -> IndexReply {
         // Acknowledging events (`RemoveEvents`) is idempotent, so its reply is not recorded for
         // retries.
         if matches!(envelope.command, IndexCommand::RemoveEvents { .. }) {
-            return self.apply_without_deduplication(envelope, assigned_id);
+            return self.apply_without_deduplication(envelope, assigned_version_id);
         }
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
@@ -187,7 +187,7 @@ impl Model {
                 command,
                 ..*envelope
             },
-            assigned_id,
+            assigned_version_id,
         );
         self.replies.insert(envelope.id, reply.clone());
         reply
@@ -196,7 +196,7 @@ impl Model {
     fn apply_without_deduplication(
         &mut self,
         envelope: &Envelope<IndexCommand>,
-        assigned_id: VersionId,
+        assigned_version_id: VersionId,
     ) -> IndexReply {
         match &envelope.command {
             IndexCommand::PutObject {
@@ -223,7 +223,7 @@ impl Model {
             } => {
                 check_precondition(self.current_version_of(key.as_str()), precondition)?;
                 let attributes = Attributes {
-                    id: assigned_id,
+                    id: assigned_version_id,
                     ..version_params.attributes.clone()
                 };
                 let event_kind = version_params
@@ -236,7 +236,7 @@ impl Model {
                     version_params,
                     event_kind,
                 )?;
-                Ok(IndexSuccess::Version(assigned_id))
+                Ok(IndexSuccess::Version(assigned_version_id))
             }
             IndexCommand::DeleteObject {
                 key, precondition, ..
@@ -267,12 +267,12 @@ impl Model {
                 });
                 let existing_version =
                     position.map(|position| &self.versions_by_key[key_name][position]);
-                check_precondition(existing_version, &conditions.object)?;
+                check_precondition(existing_version, &conditions.precondition)?;
                 let matches_condition =
-                    |expected: Option<u64>, get_field: fn(&ModelVersion) -> u64| {
-                        expected.is_none()
+                    |expected_value: Option<u64>, get_field: fn(&ModelVersion) -> u64| {
+                        expected_value.is_none()
                             || existing_version.is_none()
-                            || expected == existing_version.map(get_field)
+                            || expected_value == existing_version.map(get_field)
                     };
                 let is_only_version = self
                     .versions_by_key
@@ -295,33 +295,36 @@ impl Model {
                     .as_ref()
                     .map(|notification| notification.kind);
                 if version.is_none() && marker_params.versioning != Versioning::Off {
-                    let version =
-                        ModelVersion::delete_marker(envelope.id, *deleted_ms, assigned_id);
+                    let delete_marker =
+                        ModelVersion::delete_marker(envelope.id, *deleted_ms, assigned_version_id);
                     self.add_version(
                         key_name,
-                        version,
+                        delete_marker,
                         marker_params,
                         event_kind.map(|_| EventKind::MarkerCreated),
                     )?;
                     return Ok(IndexSuccess::VersionDeleted {
-                        version_id: Some(assigned_id),
-                        is_marker: true,
+                        version_id: Some(assigned_version_id),
+                        is_delete_marker: true,
                     });
                 }
                 let Some(position) = position else {
                     return Ok(IndexSuccess::VersionDeleted {
                         version_id: None,
-                        is_marker: false,
+                        is_delete_marker: false,
                     });
                 };
-                let Attributes { id, is_marker, .. } =
-                    self.versions_by_key[key_name][position].attributes;
+                let Attributes {
+                    id,
+                    is_marker: is_delete_marker,
+                    ..
+                } = self.versions_by_key[key_name][position].attributes;
                 self.remove_version(key_name, position, *bypass_governance)?;
                 self.events
                     .extend(event_kind.map(|kind| (key_name.to_owned(), id, kind)));
                 Ok(IndexSuccess::VersionDeleted {
                     version_id: Some(id),
-                    is_marker,
+                    is_delete_marker,
                 })
             }
             IndexCommand::ChangeAttributes {
@@ -388,7 +391,7 @@ impl Model {
                     .uploads
                     .get_mut(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
-                parts.insert(part.number, (part.version, part.size));
+                parts.insert(part.number, (part.command_id, part.size));
                 Ok(IndexSuccess::Done)
             }
             IndexCommand::CompleteUpload {
@@ -398,7 +401,10 @@ impl Model {
                 ..
             } => {
                 if let Some(&(version, etag, _)) = self.completed_uploads.get(upload) {
-                    return Ok(IndexSuccess::Completed { version, etag });
+                    return Ok(IndexSuccess::Completed {
+                        version_command_id: version,
+                        etag,
+                    });
                 }
                 self.complete_upload(
                     *upload,
@@ -407,7 +413,7 @@ impl Model {
                     &NewVersion::default(),
                 )?;
                 Ok(IndexSuccess::Completed {
-                    version: manifest.version,
+                    version_command_id: manifest.version,
                     etag: manifest.etag,
                 })
             }
@@ -418,15 +424,15 @@ impl Model {
                 new_version: version_params,
                 ..
             } => {
-                if let Some(&(version, etag, id)) = self.completed_uploads.get(upload) {
+                if let Some(&(version, etag, version_id)) = self.completed_uploads.get(upload) {
                     return Ok(IndexSuccess::CompletedVersion {
-                        version,
+                        version_command_id: version,
                         etag,
-                        version_id: id,
+                        version_id,
                     });
                 }
                 let attributes = Attributes {
-                    id: assigned_id,
+                    id: assigned_version_id,
                     ..version_params.attributes.clone()
                 };
                 self.complete_upload(
@@ -436,18 +442,17 @@ impl Model {
                     version_params,
                 )?;
                 Ok(IndexSuccess::CompletedVersion {
-                    version: manifest.version,
+                    version_command_id: manifest.version,
                     etag: manifest.etag,
-                    version_id: assigned_id,
+                    version_id: assigned_version_id,
                 })
             }
             IndexCommand::RemoveEvents {
-                below_event_number: below,
-                ..
+                below_event_number, ..
             } => {
                 self.acknowledged_event_count = self
                     .acknowledged_event_count
-                    .max((*below as usize).min(self.events.len()));
+                    .max((*below_event_number as usize).min(self.events.len()));
                 Ok(IndexSuccess::Done)
             }
             other => panic!("unexpected command: {other:?}"),
@@ -477,8 +482,8 @@ impl Model {
             .rev()
             .skip(1)
             .rfind(|(_, (_, bytes))| *bytes < 5 * MIB);
-        if let Some((number, _)) = undersized_part {
-            return Err(IndexRejection::PartTooSmall(*number));
+        if let Some((part_number, _)) = undersized_part {
+            return Err(IndexRejection::PartTooSmall(*part_number));
         }
         let completed_upload = (version.command_id, version.etag, version.attributes.id);
         self.add_version(
@@ -625,7 +630,7 @@ impl Model {
                     etag: version.etag,
                     modified_ms: version.modified_ms,
                     checksums: Vec::new(),
-                    version: version.command_id,
+                    command_id: version.command_id,
                     attributes,
                 })
             };
@@ -667,7 +672,7 @@ fn check_precondition(
 }
 
 /// A replica, its model, and the commands sent so far.
-struct Harness {
+struct ModelHarness {
     replica: Replica,
     model: Model,
     versioning: Versioning,
@@ -677,7 +682,7 @@ struct Harness {
     last_sequence: u64,
 }
 
-impl Harness {
+impl ModelHarness {
     fn new() -> Self {
         let (mut replica, model) = (
             Replica::new(),
@@ -701,11 +706,13 @@ impl Harness {
 
     fn apply_op(&mut self, op: &Op) {
         match *op {
-            Op::ResendCommand { command_age } => {
+            Op::ResendCommand {
+                command_index_from_newest,
+            } => {
                 let repeated_command = self
                     .sent_commands
                     .len()
-                    .checked_sub(1 + command_age)
+                    .checked_sub(1 + command_index_from_newest)
                     .and_then(|position| self.sent_commands.get(position))
                     .cloned();
                 repeated_command
@@ -713,11 +720,11 @@ impl Harness {
                     .for_each(|envelope| self.apply_and_compare(envelope));
             }
             Op::PublishReadWatermark { lease_id } => {
-                let log_index = self.replica.applied_index;
+                let applied_index = self.replica.applied_index;
                 self.replica
-                    .publish_watermark(lease_id, 0, log_index)
+                    .publish_watermark(lease_id, 0, applied_index)
                     .unwrap();
-                self.read_watermarks[lease_id as usize - 1] = log_index;
+                self.read_watermarks[lease_id as usize - 1] = applied_index;
             }
             Op::BackfillUsage { limit } => self.replica.backfill_usage(limit),
             Op::SetVersioning { is_enabled } => {
@@ -750,30 +757,34 @@ impl Harness {
     }
 
     fn apply_and_compare(&mut self, envelope: &Envelope<IndexCommand>) {
-        let reply = self.replica.apply(envelope);
-        let assigned_id = match reply {
+        let reply = self.replica.apply_envelope(envelope);
+        let assigned_version_id = match reply {
             Ok(
-                IndexSuccess::Version(id)
-                | IndexSuccess::CompletedVersion { version_id: id, .. }
+                IndexSuccess::Version(version_id)
+                | IndexSuccess::CompletedVersion { version_id, .. }
                 | IndexSuccess::VersionDeleted {
-                    version_id: Some(id),
+                    version_id: Some(version_id),
                     ..
                 },
-            ) => id,
+            ) => version_id,
             _ => VersionId::default(),
         };
         let expected = self
             .model
-            .apply(envelope, assigned_id, self.replica.applied_index);
+            .apply(envelope, assigned_version_id, self.replica.applied_index);
         if reply != expected {
             // The replies may differ in one case: a repeated request to complete an upload. The
             // replica forgets a completed upload once its version is deleted and the data freed.
             // The model never forgets it.
             let is_upload_forgotten = match expected {
                 Ok(
-                    IndexSuccess::Completed { version, .. }
-                    | IndexSuccess::CompletedVersion { version, .. },
-                ) => !self.model.has_version(version),
+                    IndexSuccess::Completed {
+                        version_command_id, ..
+                    }
+                    | IndexSuccess::CompletedVersion {
+                        version_command_id, ..
+                    },
+                ) => !self.model.has_version(version_command_id),
                 _ => false,
             };
             assert!(
@@ -788,12 +799,12 @@ impl Harness {
         let bucket = BUCKET;
         Some(match *op {
             Op::Put {
-                name: key_index,
+                key_index,
                 attributes_choice,
-                precondition: precondition_choice,
+                precondition_choice,
             } => {
                 let size = [0, 1, 1, 13 * MIB][command_id.sequence as usize % 4];
-                let precondition_choice = self.build_precondition(
+                let precondition = self.build_precondition(
                     self.model.current_version_of(KEY_NAMES[key_index]),
                     precondition_choice,
                 );
@@ -802,7 +813,7 @@ impl Harness {
                     KEY_NAMES[key_index],
                     size,
                     etag(command_id.sequence % 3),
-                    precondition_choice,
+                    precondition,
                 );
                 let version_params =
                     self.build_version_params(command_id, attributes_choice, EventKind::Put);
@@ -813,13 +824,13 @@ impl Harness {
                     IndexCommand::PutObject {
                         bucket,
                         key,
-                        precondition: precondition_choice,
+                        precondition,
                         manifest,
                         stripes,
                     } if !is_plain_put => IndexCommand::PutVersion {
                         bucket,
                         key,
-                        precondition: precondition_choice,
+                        precondition,
                         manifest,
                         stripes,
                         new_version: version_params,
@@ -828,7 +839,7 @@ impl Harness {
                 }
             }
             Op::Delete {
-                name: key_index,
+                key_index,
                 version_choice,
                 condition_choice,
                 bypass_governance,
@@ -847,7 +858,7 @@ impl Harness {
                 let existing_version = position
                     .map(|position| &self.model.versions_by_key[KEY_NAMES[key_index]][position]);
                 let conditions = DeleteConditions {
-                    object: self.build_precondition(existing_version, condition_choice),
+                    precondition: self.build_precondition(existing_version, condition_choice),
                     modified_s: (condition_choice == 6).then_some(command_id.sequence % 2),
                     size: (condition_choice == 7).then(|| {
                         existing_version.map_or(0, |existing_version| {
@@ -875,25 +886,25 @@ impl Harness {
                 }
             }
             Op::ChangeAttributes {
-                name: key_index,
+                key_index,
                 version_choice,
                 change_choice,
                 bypass_governance,
             } => {
-                let retention = |mode, until_ms| AttributeChange::Retention {
+                let retention_change = |mode, until_ms| AttributeChange::Retention {
                     retention: Some(Retention { mode, until_ms }),
                     bypass_governance,
                 };
                 let until_ms = self.model.now_ms + RETENTION_MS / 2;
-                let change_choice = match change_choice {
+                let change = match change_choice {
                     0 => AttributeChange::Tags(vec![(
                         "changed".into(),
                         command_id.sequence.to_string(),
                     )]),
                     1 => AttributeChange::Tags(Vec::new()),
                     2 => AttributeChange::LegalHold(command_id.sequence.is_multiple_of(2)),
-                    3 => retention(RetentionMode::Governance, until_ms),
-                    4 => retention(RetentionMode::Compliance, until_ms),
+                    3 => retention_change(RetentionMode::Governance, until_ms),
+                    4 => retention_change(RetentionMode::Compliance, until_ms),
                     5 => AttributeChange::Grants(Some("[]".into())),
                     _ => AttributeChange::Retention {
                         retention: None,
@@ -907,32 +918,32 @@ impl Harness {
                     bucket,
                     key: key(KEY_NAMES[key_index]),
                     version: version_ref,
-                    change: change_choice,
+                    change,
                     notification: event_notification,
                 }
             }
-            Op::CreateUpload { name: key_index } => {
+            Op::CreateUpload { key_index } => {
                 self.uploads
                     .push((UploadId(command_id), KEY_NAMES[key_index]));
                 create_upload_command(KEY_NAMES[key_index])
             }
             Op::PutPart {
-                upload: upload_age,
-                number: part_number,
+                upload_index_from_newest,
+                part_number,
                 bytes,
             } => {
-                let (upload_age, key_name) = self.recent_upload(upload_age)?;
-                part_command(command_id, key_name, upload_age, part_number, bytes)
+                let (upload_id, key_name) = self.recent_upload(upload_index_from_newest)?;
+                put_part_command(command_id, key_name, upload_id, part_number, bytes)
             }
             Op::Complete {
-                upload: upload_age,
+                upload_index_from_newest,
                 attributes_kind: attributes_choice,
             } => {
-                let (upload_age, key_name) = self.recent_upload(upload_age)?;
+                let (upload_id, key_name) = self.recent_upload(upload_index_from_newest)?;
                 let parts = self
                     .model
                     .uploads
-                    .get(&upload_age)
+                    .get(&upload_id)
                     .map(|(_, parts)| parts.clone())
                     .unwrap_or_default();
                 let parts: Vec<_> = parts
@@ -941,18 +952,18 @@ impl Harness {
                     .collect();
                 let version_params =
                     self.build_version_params(command_id, attributes_choice, EventKind::Complete);
-                match complete_command(command_id, key_name, upload_age, &parts) {
+                match complete_upload_command(command_id, key_name, upload_id, &parts) {
                     IndexCommand::CompleteUpload {
                         bucket,
                         key,
-                        upload: upload_age,
+                        upload,
                         precondition,
                         manifest,
                     } if self.versioning != Versioning::Off => {
                         IndexCommand::CompleteVersionedUpload {
                             bucket,
                             key,
-                            upload: upload_age,
+                            upload,
                             precondition,
                             manifest,
                             new_version: version_params,
@@ -1058,21 +1069,21 @@ impl Harness {
         }
     }
 
-    fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
+    fn recent_upload(&self, index_from_newest: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()
-            .checked_sub(1 + age)
+            .checked_sub(1 + index_from_newest)
             .and_then(|position| self.uploads.get(position))
             .copied()
     }
 
     fn readable_bytes(&self, key_name: &str, version: &ModelVersion) -> Option<u64> {
-        let (id, range) = (version.attributes.id, (0, u64::MAX));
+        let (version_id, range) = (version.attributes.id, (0, u64::MAX));
         let query = IndexQuery::VersionSegments {
             bucket: BUCKET,
             key: key(key_name),
-            version: version.command_id,
-            version_id: id,
+            version_command_id: version.command_id,
+            version_id,
             range,
         };
         let IndexResponse::Segments(segments) = self.replica.query(&query) else {
@@ -1092,7 +1103,7 @@ impl Harness {
                 .current_version_of(key_name)
                 .map(|version| (version.command_id, version.size));
             assert_eq!(
-                self.replica.object(key_name),
+                self.replica.object_version_and_size(key_name),
                 current_version,
                 "{key_name:?}"
             );
@@ -1109,21 +1120,21 @@ impl Harness {
                     key: key(key_name),
                     version,
                     range: None,
-                    part: None,
+                    part_position: None,
                 };
-                let IndexResponse::Object(Some(view)) =
+                let IndexResponse::Object(Some(object_view)) =
                     self.replica.query(&version_query(version_ref))
                 else {
                     panic!("{version:?}")
                 };
                 assert_eq!(
-                    (view.manifest.version, &view.attributes),
+                    (object_view.manifest.version, &object_view.attributes),
                     (version.command_id, &version.attributes)
                 );
                 if version.attributes.id.is_null() {
                     assert_eq!(
                         self.replica.query(&version_query(Some(VersionRef::Null))),
-                        IndexResponse::Object(Some(view))
+                        IndexResponse::Object(Some(object_view))
                     );
                 }
                 assert_eq!(self.readable_bytes(key_name, version), Some(version.size));
@@ -1134,14 +1145,14 @@ impl Harness {
         // watermarks reach the log index of its removal.
         let min_watermark = self.read_watermarks.into_iter().min().unwrap_or(0);
         for RemovedVersion {
-            key_name: name,
+            key_name,
             version,
-            removal_log_index: removal_index,
+            removal_log_index,
         } in &self.model.removed_versions
         {
-            let is_readable = *removal_index > min_watermark && !version.attributes.is_marker;
+            let is_readable = *removal_log_index > min_watermark && !version.attributes.is_marker;
             assert_eq!(
-                self.readable_bytes(name, version),
+                self.readable_bytes(key_name, version),
                 is_readable.then_some(version.size),
                 "{version:?}"
             );
@@ -1169,14 +1180,15 @@ impl Harness {
         let pending_events = (0u64..)
             .zip(&self.model.events)
             .skip(self.model.acknowledged_event_count);
-        let pending_events =
-            pending_events.map(|(number, (name, id, kind))| (number, name.clone(), *id, *kind));
+        let pending_events = pending_events.map(|(number, (key_name, version_id, kind))| {
+            (number, key_name.clone(), *version_id, *kind)
+        });
         assert!(events.eq(pending_events), "{:?}", self.model.events);
     }
 
     /// Frees the data of all removed versions. Then checks the stripes' live bytes, the bucket's
     /// usage and the row counts against the model's versions and open uploads.
-    fn release_and_check(&mut self) {
+    fn free_and_check_usage(&mut self) {
         self.replica.drain_release_queue();
         let version_bytes: u64 = self
             .model
@@ -1249,11 +1261,11 @@ fn notification_for_every_third_command(
     has_notification.then(|| EventNotification {
         kind,
         user: "user".into(),
-        address: "::1".into(),
+        client_address: "::1".into(),
         request_id: command_id.sequence.to_string(),
         timestamp_ms: 5,
-        bucket: "bucket".into(),
-        owner: "user".into(),
+        bucket_name: "bucket".into(),
+        bucket_owner: "user".into(),
         rule_id: "rule".into(),
         target_name: EVENT_TARGET.into(),
     })
@@ -1275,9 +1287,9 @@ pub(super) fn list_all_versions(replica: &Replica) -> Vec<VersionListEntry> {
 }
 
 fn run_ops_against_model(ops: &[Op]) -> Replica {
-    let mut harness = Harness::new();
+    let mut harness = ModelHarness::new();
     ops.iter().for_each(|op| harness.apply_op(op));
-    harness.release_and_check();
+    harness.free_and_check_usage();
     harness.replica
 }
 
@@ -1285,14 +1297,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn versions_match_model_and_replay_is_deterministic(ops in any_ops()) {
+    fn versions_match_model_and_replay_is_deterministic(ops in ops_strategy()) {
         let first_replica = run_ops_against_model(&ops);
         prop_assert!(first_replica.table == run_ops_against_model(&ops).table, "replaying the same commands must produce the same rows");
     }
 }
 
 /// Builds a PUT command for a versioned bucket.
-pub(super) fn put_version(
+pub(super) fn put_version_command(
     command_id: CommandId,
     key_name: &str,
     versioning: Versioning,
@@ -1323,7 +1335,7 @@ pub(super) fn put_version(
     }
 }
 
-pub(super) fn delete_version(key_name: &str, version: Option<VersionRef>) -> IndexCommand {
+pub(super) fn delete_version_command(key_name: &str, version: Option<VersionRef>) -> IndexCommand {
     IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key(key_name),
@@ -1352,11 +1364,11 @@ fn retention_expires_only_by_cluster_time() {
     };
     let Ok(IndexSuccess::Version(version_id)) = replica.run_command(
         id(1, 1),
-        put_version(id(1, 1), "k", Versioning::Enabled, locked_attributes),
+        put_version_command(id(1, 1), "k", Versioning::Enabled, locked_attributes),
     ) else {
         panic!("the PUT did not return a version id")
     };
-    let delete = || delete_version("k", Some(VersionRef::Id(version_id)));
+    let delete = || delete_version_command("k", Some(VersionRef::Id(version_id)));
     assert_eq!(
         replica.run_command(id(1, 2), delete()),
         Err(IndexRejection::Locked),
@@ -1374,7 +1386,7 @@ fn retention_expires_only_by_cluster_time() {
         matches!(delete_reply, Err(IndexRejection::Malformed(_))),
         "{delete_reply:?}"
     );
-    let put_reply = replica.apply(&put_envelope(id(1, 5), "k", 3, etag(2)));
+    let put_reply = replica.apply_envelope(&put_envelope(id(1, 5), "k", 3, etag(2)));
     assert!(
         matches!(put_reply, Err(IndexRejection::Malformed(_))),
         "{put_reply:?}"
@@ -1393,7 +1405,7 @@ fn retention_expires_only_by_cluster_time() {
     );
     let deletion_result = IndexSuccess::VersionDeleted {
         version_id: Some(version_id),
-        is_marker: false,
+        is_delete_marker: false,
     };
     assert_eq!(
         replica.run_command(id(1, 6), delete()),
@@ -1412,22 +1424,25 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
     replica
         .run_command(
             id(1, 1),
-            put_version(id(1, 1), "k", Versioning::Enabled, Attributes::default()),
+            put_version_command(id(1, 1), "k", Versioning::Enabled, Attributes::default()),
         )
         .unwrap();
     replica
-        .run_command(id(1, 2), delete_version("k", None))
+        .run_command(id(1, 2), delete_version_command("k", None))
         .unwrap();
-    assert_eq!(replica.object("k"), None);
+    assert_eq!(replica.object_version_and_size("k"), None);
     let query_is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
     for sequence in 3..5 {
         assert_eq!(query_is_empty(&replica), IndexResponse::IsEmpty(false));
         let VersionListEntry::Version(newest) = list_all_versions(&replica).remove(0) else {
             panic!()
         };
-        let newest = Some(VersionRef::Id(newest.attributes.id));
+        let newest_version_ref = Some(VersionRef::Id(newest.attributes.id));
         replica
-            .run_command(id(1, sequence), delete_version("k", newest))
+            .run_command(
+                id(1, sequence),
+                delete_version_command("k", newest_version_ref),
+            )
             .unwrap();
     }
     assert_eq!(query_is_empty(&replica), IndexResponse::IsEmpty(true));
@@ -1435,11 +1450,11 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
 }
 
 #[test]
-fn object_without_attributes_uses_feature_level_2_format() {
+fn object_without_attributes_is_stored_as_bare_manifest() {
     use tenfour_types::Wire;
     let mut replica = Replica::new();
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
-    replica.apply(&put).unwrap();
+    replica.apply_envelope(&put).unwrap();
     let IndexCommand::PutObject { manifest, .. } = &put.command else {
         unreachable!()
     };
@@ -1470,28 +1485,28 @@ fn object_without_attributes_uses_feature_level_2_format() {
     replica
         .run_command(
             id(1, 4),
-            put_version(id(1, 4), "k", Versioning::Enabled, Attributes::default()),
+            put_version_command(id(1, 4), "k", Versioning::Enabled, Attributes::default()),
         )
         .unwrap();
     let VersionListEntry::Version(oldest) = list_all_versions(&replica).remove(1) else {
         panic!()
     };
     assert_eq!(
-        (oldest.version, oldest.attributes.id),
+        (oldest.command_id, oldest.attributes.id),
         (id(1, 1), VersionId::default())
     );
 }
 
 #[test]
-fn reserved_bucket_ids_are_empty() {
+fn reserved_bucket_ids_read_as_empty_and_reject_commands() {
     let mut replica = Replica::new();
     replica
-        .apply(&put_envelope(id(1, 1), "k", 5, etag(1)))
+        .apply_envelope(&put_envelope(id(1, 1), "k", 5, etag(1)))
         .unwrap();
     replica
         .run_command(
             id(1, 2),
-            put_version(id(1, 2), "k", Versioning::Enabled, Attributes::default()),
+            put_version_command(id(1, 2), "k", Versioning::Enabled, Attributes::default()),
         )
         .unwrap();
     for bit in [61, 62, 63] {
@@ -1521,9 +1536,9 @@ fn reserved_bucket_ids_are_empty() {
 #[test]
 fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
     let mut replica = Replica::new();
-    let (shared_stripe, full_extent) = stripe(id(1, 900), 0, 100);
+    let (shared_stripe, full_extent) = stripe_with_extent(id(1, 900), 0, 100);
     let put_into_shared_stripe = |sequence: u64, key_name| {
-        let mut put = put_version(
+        let mut put = put_version_command(
             id(1, sequence),
             key_name,
             Versioning::Suspended,
@@ -1554,9 +1569,11 @@ fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
         .run_command(id(1, 3), delete_command("long"))
         .unwrap();
     replica.run_command(id(1, 4), delete_command("a")).unwrap();
-    let log_index = replica.applied_index;
-    for lease in [1, 2] {
-        replica.publish_watermark(lease, 0, log_index).unwrap();
+    let applied_index = replica.applied_index;
+    for lease_id in [1, 2] {
+        replica
+            .publish_watermark(lease_id, 0, applied_index)
+            .unwrap();
     }
     assert!(
         replica.row_count(Space::ReplacedVersions) > 1,

@@ -55,8 +55,8 @@ pub(crate) struct GroupArchive(Arc<ArchiveState>);
 
 struct ArchiveState {
     group_id: u16,
-    segments: Arc<SegmentFiles>,
-    writer: Mutex<Writer>,
+    segment_files: Arc<SegmentFiles>,
+    writer: Mutex<WriterState>,
     /// Exclusive upper bound of the readable log indexes.
     end_index: AtomicU64,
     /// The archive holds every entry from this index up to `end_index`, unless segments have been
@@ -66,7 +66,7 @@ struct ArchiveState {
 }
 
 #[derive(Default)]
-struct Writer {
+struct WriterState {
     open_segment: Option<OpenSegment>,
     /// Log index that the next appended entry should have. If it has any other index, the archive
     /// has a gap.
@@ -78,15 +78,15 @@ struct Writer {
 struct OpenSegment {
     file: File,
     first_index: u64,
-    bytes: u64,
+    written_bytes: u64,
 }
 
 impl GroupArchive {
-    pub(super) fn new(group_id: u16, segments: Arc<SegmentFiles>) -> Self {
+    pub(super) fn new(group_id: u16, segment_files: Arc<SegmentFiles>) -> Self {
         let (contiguous_start_index, end_index) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
         Self(Arc::new(ArchiveState {
             group_id,
-            segments,
+            segment_files,
             writer: Mutex::default(),
             end_index,
             contiguous_start_index,
@@ -103,20 +103,20 @@ impl GroupArchive {
         let is_suspended = writer
             .suspended_until
             .is_some_and(|resume_time| Instant::now() < resume_time);
-        if is_suspended || !state.segments.is_enabled() {
+        if is_suspended || !state.segment_files.is_enabled() {
             return;
         }
-        if let Err(error) = state.write(&mut writer, entries) {
+        if let Err(error) = state.write_entries(&mut writer, entries) {
             tracing::warn!(
                 group = state.group_id,
                 %error,
                 "failed to write to the Raft log archive; archiving will resume in a minute"
             );
-            // The failed write leaves a gap, so `covers` must return false until archiving resumes.
+            // The failed write leaves a gap, so `has_entries_from` must return false until archiving resumes.
             state
                 .contiguous_start_index
                 .store(u64::MAX, Ordering::Release);
-            *writer = Writer {
+            *writer = WriterState {
                 next_index: Some(0),
                 suspended_until: Some(Instant::now() + WRITE_ERROR_BACKOFF),
                 open_segment: None,
@@ -125,23 +125,23 @@ impl GroupArchive {
     }
 
     /// Returns whether the archive holds all entries from `from_index` on.
-    pub(crate) fn covers(&self, from_index: u64) -> bool {
+    pub(crate) fn has_entries_from(&self, from_index: u64) -> bool {
         let ArchiveState {
-            group_id: group,
-            segments,
+            group_id,
+            segment_files,
             contiguous_start_index,
             ..
         } = &*self.0;
         contiguous_start_index.load(Ordering::Acquire) <= from_index
-            && segments
-                .first_index(*group)
+            && segment_files
+                .oldest_log_index(*group_id)
                 .is_some_and(|first_index| first_index <= from_index)
     }
 
     /// Pins the entries from `from_index` on, for a replica that will need them later. Pinned
     /// entries are evicted last. `None` removes the pin.
     pub(crate) fn pin_from(&self, from_index: Option<u64>) {
-        self.0.segments.pin_from(self.0.group_id, from_index);
+        self.0.segment_files.pin_from(self.0.group_id, from_index);
     }
 
     pub(crate) fn reader(&self) -> ArchiveReader {
@@ -155,24 +155,25 @@ impl GroupArchive {
 }
 
 impl ArchiveState {
-    fn write(&self, writer: &mut Writer, entries: &[Entry]) -> io::Result<()> {
+    fn write_entries(&self, writer: &mut WriterState, entries: &[Entry]) -> io::Result<()> {
         let mut record_buffer = Vec::new();
         for entry in entries {
             let index = entry.log_id.index;
             let follows_gap = writer
                 .next_index
                 .is_some_and(|next_index| next_index != index);
-            let is_segment_full_or_missing = writer
-                .open_segment
-                .as_ref()
-                .is_none_or(|segment| segment.bytes + record_buffer.len() as u64 >= SEGMENT_BYTES);
+            let is_segment_full_or_missing = writer.open_segment.as_ref().is_none_or(|segment| {
+                segment.written_bytes + record_buffer.len() as u64 >= SEGMENT_BYTES
+            });
             if follows_gap || is_segment_full_or_missing {
                 self.flush_records(writer, &mut record_buffer)?;
-                let file = self.segments.create(self.group_id, index, follows_gap)?;
+                let file = self
+                    .segment_files
+                    .create_segment(self.group_id, index, follows_gap)?;
                 writer.open_segment = Some(OpenSegment {
                     file,
                     first_index: index,
-                    bytes: 0,
+                    written_bytes: 0,
                 });
                 if follows_gap || writer.next_index.is_none() {
                     self.contiguous_start_index.store(index, Ordering::Release);
@@ -184,14 +185,18 @@ impl ArchiveState {
         self.flush_records(writer, &mut record_buffer)
     }
 
-    fn flush_records(&self, writer: &mut Writer, record_buffer: &mut Vec<u8>) -> io::Result<()> {
+    fn flush_records(
+        &self,
+        writer: &mut WriterState,
+        record_buffer: &mut Vec<u8>,
+    ) -> io::Result<()> {
         let (Some(segment), Some(next_index)) = (&mut writer.open_segment, writer.next_index)
         else {
             return Ok(());
         };
         segment.file.write_all(record_buffer)?;
-        segment.bytes += record_buffer.len() as u64;
-        self.segments.account_for_write(
+        segment.written_bytes += record_buffer.len() as u64;
+        self.segment_files.account_for_write(
             self.group_id,
             segment.first_index,
             record_buffer.len() as u64,
@@ -231,7 +236,7 @@ mod tests {
 
     fn entry(log_index: u64, payload_len: usize) -> Entry {
         let mut batch = BatchBuilder::new();
-        assert!(batch.push(&vec![log_index as u8; payload_len]));
+        assert!(batch.try_push(&vec![log_index as u8; payload_len]));
         let log_id = LogId::new(CommittedLeaderId::new(1, 1), log_index);
         Entry {
             log_id,
@@ -239,7 +244,7 @@ mod tests {
         }
     }
 
-    fn open_segments(dir: &Path, bytes_max: u64) -> Arc<SegmentFiles> {
+    fn open_segment_files(dir: &Path, bytes_max: u64) -> Arc<SegmentFiles> {
         let segments = SegmentFiles::open(dir);
         segments.set_limit(bytes_max);
         Arc::new(segments)
@@ -261,14 +266,14 @@ mod tests {
     #[test]
     fn entries_are_readable_across_segments_and_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
-        let other_archive = GroupArchive::new(2, Arc::clone(&archive.0.segments));
+        let archive = GroupArchive::new(1, open_segment_files(dir.path(), 1 << 30));
+        let other_archive = GroupArchive::new(2, Arc::clone(&archive.0.segment_files));
         for index in 10..40 {
             archive.append(&[entry(index, 500_000)]);
             other_archive.append(&[entry(index, 10)]);
         }
         assert!(
-            archive.0.segments.count(1) > 1,
+            archive.0.segment_files.count(1) > 1,
             "the entries should span several segments"
         );
         assert_eq!(
@@ -278,12 +283,12 @@ mod tests {
         assert_eq!(read_indexes(&archive, 25, 28), [25, 26, 27]);
         assert!(read_indexes(&archive, 9, 100).is_empty());
         assert_eq!(archive.reader().read(20, 21, 1), [entry(20, 500_000)]);
-        assert!(archive.covers(10) && !archive.covers(9));
+        assert!(archive.has_entries_from(10) && !archive.has_entries_from(9));
         drop((archive, other_archive));
 
         // After a restart, the state machine lags behind the archive, so some entries are applied
         // and archived again.
-        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segment_files(dir.path(), 1 << 30));
         assert!(
             read_indexes(&archive, 10, 100).is_empty(),
             "nothing should be readable before the first append, because the archive's end index is unknown"
@@ -299,7 +304,7 @@ mod tests {
             "the record written after the restart should take precedence"
         );
         assert!(
-            archive.covers(35) && !archive.covers(34),
+            archive.has_entries_from(35) && !archive.has_entries_from(34),
             "entries from before the restart may have gaps, so the archive must not claim to hold all of them"
         );
     }
@@ -307,7 +312,7 @@ mod tests {
     #[test]
     fn gap_left_by_snapshot_discards_earlier_entries() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segment_files(dir.path(), 1 << 30));
         archive.append(&[entry(1, 10), entry(2, 10)]);
         archive.append(&[entry(90, 10), entry(91, 10)]);
         assert_eq!(
@@ -320,28 +325,28 @@ mod tests {
         // A gap that spans a restart is not detected on append, so the earlier entries are kept.
         // Reading stops at the gap.
         drop(archive);
-        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segment_files(dir.path(), 1 << 30));
         archive.append(&[entry(200, 10)]);
         assert_eq!(read_indexes(&archive, 90, 300), [90, 91]);
     }
 
     #[test]
-    fn covers_returns_false_after_write_error() {
+    fn archive_is_reported_incomplete_after_write_error() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segment_files(dir.path(), 1 << 30));
         (0..9).for_each(|index| archive.append(&[entry(index, 1_000_000)]));
-        assert!(archive.covers(3));
+        assert!(archive.has_entries_from(3));
         // The segment is full. Make creating the next one fail.
         std::fs::remove_dir_all(dir.path().join("archive")).unwrap();
         std::fs::write(dir.path().join("archive"), "").unwrap();
         archive.append(&[entry(9, 10)]);
-        assert!(!archive.covers(3));
+        assert!(!archive.has_entries_from(3));
     }
 
     #[test]
     fn reading_stops_at_damaged_entry() {
         let dir = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open_segment_files(dir.path(), 1 << 30));
         (0..10).for_each(|index| archive.append(&[entry(index, 100)]));
         let path = std::fs::read_dir(dir.path().join("archive"))
             .unwrap()
@@ -360,7 +365,7 @@ mod tests {
     #[test]
     fn oldest_unpinned_segment_is_evicted_first() {
         let dir = tempfile::tempdir().unwrap();
-        let segments = open_segments(dir.path(), 3 * SEGMENT_BYTES);
+        let segments = open_segment_files(dir.path(), 3 * SEGMENT_BYTES);
         let archives = [1, 2].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
         archives[0].pin_from(Some(0));
         // Write five segments for each group.
@@ -374,10 +379,10 @@ mod tests {
             "the archive uses {} bytes",
             segments.bytes()
         );
-        assert!(archives[0].covers(0) && !archives[1].covers(0));
+        assert!(archives[0].has_entries_from(0) && !archives[1].has_entries_from(0));
         archives[0].pin_from(None);
         segments.set_limit(2 * SEGMENT_BYTES);
-        assert!(!archives[0].covers(0));
+        assert!(!archives[0].has_entries_from(0));
         segments.set_limit(0);
         assert_eq!((segments.bytes(), segments.count(1)), (0, 0));
         archives[0].append(&[entry(45, 10)]);
@@ -391,7 +396,7 @@ mod tests {
     #[test]
     fn open_segments_are_evicted_when_no_space_is_left() {
         let dir = tempfile::tempdir().unwrap();
-        let segments = open_segments(dir.path(), 1 << 30);
+        let segments = open_segment_files(dir.path(), 1 << 30);
         let archives = [1, 2, 3].map(|group_id| GroupArchive::new(group_id, Arc::clone(&segments)));
         archives
             .iter()
@@ -412,7 +417,7 @@ mod tests {
             "an evicted segment must use no disk space, even if its file is still open"
         );
         archives[0].append(&[entry(8, 10)]);
-        assert!(!archives[0].covers(8) && read_indexes(&archives[0], 7, 9).is_empty());
+        assert!(!archives[0].has_entries_from(8) && read_indexes(&archives[0], 7, 9).is_empty());
         assert_eq!(
             segments.bytes(),
             0,

@@ -71,7 +71,7 @@ impl ArchiveReader {
             segment.next_index == index && segment.next_segment_first_index != Some(index)
         });
         if !is_sequential {
-            self.open_segment = Some(self.seek_to(index)?);
+            self.open_segment = Some(self.open_segment_at(index)?);
         }
         let group_id = self.archive.0.group_id;
         let open_segment = self.open_segment.as_mut().ok_or(ErrorKind::NotFound)?;
@@ -82,7 +82,7 @@ impl ArchiveReader {
                 if error.kind() == ErrorKind::UnexpectedEof
                     && open_segment.next_segment_first_index.is_none() =>
             {
-                let segment = self.seek_to(index)?;
+                let segment = self.open_segment_at(index)?;
                 let open_segment = self.open_segment.insert(segment);
                 if open_segment.first_index == index {
                     open_segment.read_record(group_id, index)
@@ -94,13 +94,17 @@ impl ArchiveReader {
         }
     }
 
-    fn seek_to(&self, index: u64) -> io::Result<OpenSegment> {
+    fn open_segment_at(&self, index: u64) -> io::Result<OpenSegment> {
         let state = &*self.archive.0;
         let (first_index, next_segment_first_index) = state
-            .segments
+            .segment_files
             .find_segment(state.group_id, index)
             .ok_or(ErrorKind::NotFound)?;
-        let file = File::open(state.segments.path((state.group_id, first_index)))?;
+        let file = File::open(
+            state
+                .segment_files
+                .segment_path((state.group_id, first_index)),
+        )?;
         let mut segment = OpenSegment {
             file: BufReader::with_capacity(READ_BUFFER_BYTES, file),
             first_index,

@@ -50,7 +50,7 @@ impl SegmentFiles {
     pub(crate) fn open(log_dir: &Path) -> Self {
         let (dir, mut inventory) = (log_dir.join(ARCHIVE_DIR_NAME), SegmentInventory::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let (Some(id), Ok(metadata)) = (
+            let (Some(segment_id), Ok(metadata)) = (
                 parse_file_name(&entry.file_name().to_string_lossy()),
                 entry.metadata(),
             ) else {
@@ -59,7 +59,7 @@ impl SegmentFiles {
             let created_at = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
             inventory.total_bytes += metadata.len();
             inventory.segments.insert(
-                id,
+                segment_id,
                 SegmentInfo {
                     bytes: metadata.len(),
                     created_at,
@@ -81,7 +81,7 @@ impl SegmentFiles {
             let segment_ids: Vec<SegmentId> = inventory.segments.keys().copied().collect();
             segment_ids
                 .into_iter()
-                .for_each(|id| self.remove(&mut inventory, id));
+                .for_each(|id| self.remove_segment(&mut inventory, id));
         }
         self.enforce_size_limit(&mut inventory);
     }
@@ -94,7 +94,7 @@ impl SegmentFiles {
     /// start at or after that index, because their entries are being applied again after a restart.
     /// `follows_gap` means that entries are missing before `first_index`. In that case, all of the
     /// group's segments are removed.
-    pub(super) fn create(
+    pub(super) fn create_segment(
         &self,
         group_id: u16,
         first_index: u64,
@@ -102,19 +102,19 @@ impl SegmentFiles {
     ) -> io::Result<File> {
         let mut inventory = self.inventory.lock();
         let first_outdated_index = if follows_gap { 0 } else { first_index };
-        let outdated_segments: Vec<SegmentId> = inventory
+        let outdated_segment_ids: Vec<SegmentId> = inventory
             .segments
             .range((group_id, first_outdated_index)..=(group_id, u64::MAX))
             .map(|(id, _)| *id)
             .collect();
-        outdated_segments
+        outdated_segment_ids
             .into_iter()
-            .for_each(|id| self.remove(&mut inventory, id));
+            .for_each(|id| self.remove_segment(&mut inventory, id));
         match fs::create_dir(&self.dir) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let file = File::create(self.path((group_id, first_index)))?;
+        let file = File::create(self.segment_path((group_id, first_index)))?;
         inventory.segments.insert(
             (group_id, first_index),
             SegmentInfo {
@@ -159,7 +159,7 @@ impl SegmentFiles {
     }
 
     /// Returns the index of a group's oldest archived entry.
-    pub(super) fn first_index(&self, group_id: u16) -> Option<u64> {
+    pub(super) fn oldest_log_index(&self, group_id: u16) -> Option<u64> {
         let inventory = self.inventory.lock();
         inventory
             .segments
@@ -187,13 +187,13 @@ impl SegmentFiles {
         ))
     }
 
-    pub(super) fn path(&self, (group_id, first_index): SegmentId) -> PathBuf {
+    pub(super) fn segment_path(&self, (group_id, first_index): SegmentId) -> PathBuf {
         self.dir
             .join(format!("{group_id}-{first_index}{SEGMENT_EXTENSION}"))
     }
 
-    fn remove(&self, inventory: &mut SegmentInventory, id: SegmentId) {
-        if let Err(error) = fs::remove_file(self.path(id))
+    fn remove_segment(&self, inventory: &mut SegmentInventory, segment_id: SegmentId) {
+        if let Err(error) = fs::remove_file(self.segment_path(segment_id))
             && error.kind() != ErrorKind::NotFound
         {
             tracing::warn!(
@@ -203,7 +203,7 @@ impl SegmentFiles {
         }
         inventory.total_bytes -= inventory
             .segments
-            .remove(&id)
+            .remove(&segment_id)
             .map_or(0, |segment| segment.bytes);
     }
 
@@ -228,7 +228,7 @@ impl SegmentFiles {
                 .oldest_closed_segment(false)
                 .or_else(oldest_including_pinned)
             {
-                self.remove(inventory, oldest_id);
+                self.remove_segment(inventory, oldest_id);
                 continue;
             }
             let Some(open_segment_id) = inventory
@@ -241,7 +241,7 @@ impl SegmentFiles {
             // now.
             let truncate_result = File::options()
                 .write(true)
-                .open(self.path(open_segment_id))
+                .open(self.segment_path(open_segment_id))
                 .and_then(|file| file.set_len(0));
             if let Err(error) = truncate_result {
                 tracing::debug!(
@@ -249,7 +249,7 @@ impl SegmentFiles {
                     "failed to truncate a Raft log archive segment; its space will be freed when the file is closed"
                 );
             }
-            self.remove(inventory, open_segment_id);
+            self.remove_segment(inventory, open_segment_id);
         }
     }
 
@@ -274,14 +274,14 @@ impl SegmentInventory {
     /// `include_pinned` is set.
     fn oldest_closed_segment(&self, include_pinned: bool) -> Option<SegmentId> {
         let segments_with_successor = self.segments.iter().zip(self.segments.keys().skip(1));
-        let candidates = segments_with_successor.filter(|((id, _), next_id)| {
+        let evictable_segments = segments_with_successor.filter(|((id, _), next_id)| {
             let is_pinned = self
                 .first_pinned_indexes
                 .get(&id.0)
                 .is_some_and(|first_pinned_index| next_id.1 > *first_pinned_index);
             id.0 == next_id.0 && (include_pinned || !is_pinned)
         });
-        candidates
+        evictable_segments
             .min_by_key(|((_, segment), _)| segment.created_at)
             .map(|((id, _), _)| *id)
     }
@@ -289,11 +289,11 @@ impl SegmentInventory {
     /// Returns the oldest non-empty segment. The caller has already evicted all closed segments, so
     /// this is a segment that is being written.
     fn oldest_open_segment(&self) -> Option<SegmentId> {
-        let candidates = self
+        let non_empty_segments = self
             .segments
             .iter()
             .filter(|(_, segment)| segment.bytes > 0);
-        candidates
+        non_empty_segments
             .min_by_key(|(_, segment)| segment.created_at)
             .map(|(id, _)| *id)
     }

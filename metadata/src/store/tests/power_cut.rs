@@ -8,7 +8,7 @@
 //! The test needs root and loop devices. Without them, it prints a message and is skipped.
 
 use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
-use crate::store::{Database, LogStore, Writer};
+use crate::store::{LogDatabase, LogStore, Writer};
 use openraft::RaftLogReader;
 use openraft::entry::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -25,15 +25,16 @@ const GROUP_COUNT: u16 = 2;
 /// Builds a batch of 1 B to 1 MiB, usually small. Its size and content are derived from `group_id` and
 /// `index`.
 fn build_batch(group_id: u16, index: u64) -> BatchBuilder {
-    let sizes = [
+    let payload_sizes = [
         1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000,
     ];
-    let size: usize = sizes[(index as usize * 7 + usize::from(group_id)) % sizes.len()];
+    let size: usize =
+        payload_sizes[(index as usize * 7 + usize::from(group_id)) % payload_sizes.len()];
     let mut batch = BatchBuilder::new();
     let bytes: Vec<u8> = (0..size)
         .map(|offset| (offset as u64 ^ index ^ u64::from(group_id) << 3) as u8)
         .collect();
-    assert!(batch.push(&bytes));
+    assert!(batch.try_push(&bytes));
     batch
 }
 
@@ -46,15 +47,15 @@ fn entry(group_id: u16, index: u64) -> Entry {
 }
 
 fn open_log_stores(dir: &Path) -> Vec<LogStore> {
-    let database = Arc::new(Database::open(dir).unwrap());
+    let database = Arc::new(LogDatabase::open(dir).unwrap());
     let mut loaded_logs = database.recover_logs().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
-    let stores = (0..GROUP_COUNT).map(|group| {
+    let stores = (0..GROUP_COUNT).map(|group_id| {
         LogStore::new(
-            group,
+            group_id,
             Arc::clone(&database),
             writer.clone(),
-            loaded_logs.remove(&group).unwrap_or_default(),
+            loaded_logs.remove(&group_id).unwrap_or_default(),
         )
     });
     stores.collect()
@@ -74,18 +75,18 @@ fn child_appends_until_killed() {
         .unwrap();
     runtime.block_on(async {
         let mut tasks = Vec::new();
-        for (group, mut store) in open_log_stores(Path::new(&dir)).into_iter().enumerate() {
+        for (group_id, mut store) in open_log_stores(Path::new(&dir)).into_iter().enumerate() {
             tasks.push(tokio::spawn(async move {
                 store
-                    .save_vote(&Vote::new(group as u64 + 5, 1))
+                    .save_vote(&Vote::new(group_id as u64 + 5, 1))
                     .await
                     .unwrap();
                 for index in 0.. {
                     store
-                        .blocking_append([entry(group as u16, index)])
+                        .blocking_append([entry(group_id as u16, index)])
                         .await
                         .unwrap();
-                    let line = format!("acked {group} {index}\n");
+                    let line = format!("acked {group_id} {index}\n");
                     std::io::stdout().write_all(line.as_bytes()).unwrap();
                     if index % 50 == 49 {
                         let last_purged =
@@ -191,13 +192,13 @@ fn acknowledged_entries_survive_power_cut() {
             .split_whitespace()
             .skip_while(|word| !word.ends_with("acked"))
             .skip(1);
-        let (Some(Ok(group)), Some(Ok(index))) = (
+        let (Some(Ok(group_id)), Some(Ok(index))) = (
             words.next().map(str::parse::<usize>),
             words.next().map(str::parse::<u64>),
         ) else {
             continue;
         };
-        last_acked_indexes[group] = Some(index);
+        last_acked_indexes[group_id] = Some(index);
         acked_count += 1;
         if Instant::now() > deadline {
             break;
@@ -223,29 +224,29 @@ fn acknowledged_entries_survive_power_cut() {
         .enable_all()
         .build()
         .unwrap();
-    for (group, mut store) in open_log_stores(&copy_mount_point.join("log"))
+    for (group_id, mut store) in open_log_stores(&copy_mount_point.join("log"))
         .into_iter()
         .enumerate()
     {
         runtime.block_on(async {
-            let last_acked_index = last_acked_indexes[group].expect("the child acknowledged no entry for this group");
+            let last_acked_index = last_acked_indexes[group_id].expect("the child acknowledged no entry for this group");
             assert_eq!(
                 store.read_vote().await.unwrap(),
-                Some(Vote::new(group as u64 + 5, 1))
+                Some(Vote::new(group_id as u64 + 5, 1))
             );
             let state = store.get_log_state().await.unwrap();
             let first_index = state.last_purged_log_id.map_or(0, |id| id.index + 1);
             assert!(
                 first_index <= last_acked_index,
-                "group {group}: the log was purged below index {first_index}, but the last acknowledged index is \
+                "group {group_id}: the log was purged below index {first_index}, but the last acknowledged index is \
                  {last_acked_index}"
             );
             for index in first_index..=last_acked_index {
                 let entries = store.try_get_log_entries(index..index + 1).await.unwrap();
                 assert_eq!(
                     entries,
-                    [entry(group as u16, index)],
-                    "group {group}: acknowledged entry {index} was lost (the last acknowledged index is {last_acked_index})"
+                    [entry(group_id as u16, index)],
+                    "group {group_id}: acknowledged entry {index} was lost (the last acknowledged index is {last_acked_index})"
                 );
             }
         });

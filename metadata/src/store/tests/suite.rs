@@ -4,7 +4,7 @@
 
 use crate::raft::{GroupTables, StateMachine};
 use crate::raft_types::{StorageError, TypeConfig};
-use crate::store::{Database, LogStore, Writer};
+use crate::store::{LogDatabase, LogStore, Writer};
 use crate::table::{FjallStore, SledStore};
 use openraft::testing::{StoreBuilder, Suite};
 use std::path::Path;
@@ -16,8 +16,8 @@ struct TestStoreBuilder {
     group_id: u16,
 }
 
-pub(super) fn open(dir: &Path, group_id: u16) -> (LogStore, StateMachine) {
-    let database = Arc::new(Database::open(&dir.join("log")).unwrap());
+pub(super) fn open_stores(dir: &Path, group_id: u16) -> (LogStore, StateMachine) {
+    let database = Arc::new(LogDatabase::open(&dir.join("log")).unwrap());
     let loaded_log = database
         .recover_logs()
         .unwrap()
@@ -43,7 +43,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TestStoreBuil
         let dir = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
             .unwrap();
-        let (log, state_machine) = open(dir.path(), self.group_id);
+        let (log, state_machine) = open_stores(dir.path(), self.group_id);
         Ok((dir, log, state_machine))
     }
 }
@@ -59,9 +59,9 @@ fn openraft_suite_passes_for_group_0() {
 }
 
 mod reopened {
-    use super::open;
+    use super::open_stores;
     use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
-    use crate::store::{Database, LogStore, StoreError};
+    use crate::store::{LogDatabase, LogStore, StoreError};
     use openraft::entry::EntryPayload;
     use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
     use openraft::{RaftLogReader, StorageHelper};
@@ -74,7 +74,7 @@ mod reopened {
 
     fn entry(index: u64, payload_bytes: usize) -> Entry {
         let mut batch = BatchBuilder::new();
-        assert!(batch.push(&vec![index as u8; payload_bytes]));
+        assert!(batch.try_push(&vec![index as u8; payload_bytes]));
         Entry {
             log_id: log_id(index),
             payload: EntryPayload::Normal(batch.build()),
@@ -84,7 +84,7 @@ mod reopened {
     /// Saves a vote, appends entries 0 to 19, purges entries 0 to 4, and truncates entries 15 to
     /// 19.
     async fn populate_log(dir: &Path) {
-        let (mut log, _state_machine) = open(dir, 1);
+        let (mut log, _state_machine) = open_stores(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
         log.blocking_append((0..20).map(|index| entry(index, 40_000)))
             .await
@@ -101,7 +101,7 @@ mod reopened {
     #[tokio::test]
     async fn restarted_leader_keeps_vote_but_not_leadership() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, state_machine) = open(dir.path(), 1);
+        let (mut log, state_machine) = open_stores(dir.path(), 1);
         log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
         assert_eq!(
             log.read_vote().await.unwrap(),
@@ -109,7 +109,7 @@ mod reopened {
         );
         drop((log, state_machine));
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, _state_machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open_stores(dir.path(), 1);
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
     }
 
@@ -118,7 +118,7 @@ mod reopened {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, _state_machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open_stores(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
             (Some(log_id(4)), Some(log_id(14)))
@@ -140,7 +140,7 @@ mod reopened {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
         wait_for_database_unlock(dir.path()).await;
-        let database = Database::open(&dir.path().join("log")).unwrap();
+        let database = LogDatabase::open(&dir.path().join("log")).unwrap();
         database.remove_entries(1, 14, u64::MAX).unwrap();
         let error = database.recover_logs().err().unwrap();
         assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
@@ -152,7 +152,7 @@ mod reopened {
         populate_log(dir.path()).await;
         for completes_installation in [false, true] {
             wait_for_database_unlock(dir.path()).await;
-            let (mut log, mut state_machine) = open(dir.path(), 1);
+            let (mut log, mut state_machine) = open_stores(dir.path(), 1);
             assert_eq!(
                 log_bounds(&mut log).await,
                 (Some(log_id(4)), Some(log_id(14)))
@@ -174,7 +174,7 @@ mod reopened {
             }
         }
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, mut state_machine) = open(dir.path(), 1);
+        let (mut log, mut state_machine) = open_stores(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
             (Some(log_id(4)), Some(log_id(14)))
@@ -186,7 +186,7 @@ mod reopened {
         log.blocking_append([entry(51, 1)]).await.unwrap();
         drop((log, state_machine));
         wait_for_database_unlock(dir.path()).await;
-        let (mut log, _state_machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open_stores(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
             (Some(log_id(50)), Some(log_id(51)))
@@ -198,7 +198,7 @@ mod reopened {
         let last_applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
         for end_index in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
-            let (mut log, _state_machine) = open(dir.path(), 1);
+            let (mut log, _state_machine) = open_stores(dir.path(), 1);
             log.blocking_append((0..end_index).map(|index| entry(index, 100)))
                 .await
                 .unwrap();
@@ -220,7 +220,7 @@ mod reopened {
     #[tokio::test]
     async fn replication_read_across_cache_boundary_fits_in_one_message() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, _state_machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open_stores(dir.path(), 1);
         log.blocking_append((0..12).map(|index| entry(index, 1_040_000)))
             .await
             .unwrap();
@@ -228,10 +228,10 @@ mod reopened {
         log.blocking_append([entry(12, 1)]).await.unwrap();
         for start_index in 0..12 {
             let entries = log.limited_get_log_entries(start_index, 13).await.unwrap();
-            let bytes = postcard::to_stdvec(&entries).unwrap().len();
+            let encoded_len = postcard::to_stdvec(&entries).unwrap().len();
             assert!(
-                bytes < MESSAGE_BYTES_MAX,
-                "a read from index {start_index} returned {bytes} bytes"
+                encoded_len < MESSAGE_BYTES_MAX,
+                "a read from index {start_index} returned {encoded_len} bytes"
             );
         }
     }
@@ -239,7 +239,7 @@ mod reopened {
     #[tokio::test]
     async fn replication_read_is_contiguous_or_empty() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, _state_machine) = open(dir.path(), 1);
+        let (mut log, _state_machine) = open_stores(dir.path(), 1);
         log.blocking_append((0..20).map(|index| entry(index, 100)))
             .await
             .unwrap();
@@ -275,7 +275,7 @@ mod reopened {
     /// last handle is dropped.
     async fn wait_for_database_unlock(dir: &Path) {
         for _ in 0..200 {
-            if Database::open(&dir.join("log")).is_ok() {
+            if LogDatabase::open(&dir.join("log")).is_ok() {
                 return;
             }
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;

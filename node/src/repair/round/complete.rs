@@ -88,7 +88,7 @@ impl RepairRound<'_> {
         &self,
         assignment: &RepairAssignment<'_>,
         unfinished_slots: &HashSet<(PlacementGroupId, ShardIndex)>,
-        epoch: Epoch,
+        map_epoch: Epoch,
         unwritable_disks: &BTreeSet<DiskId>,
     ) -> Result<(), RoundError> {
         let finished_slots = assignment
@@ -115,11 +115,12 @@ impl RepairRound<'_> {
                      fault tolerance"
                 );
             }
-            let (waiting_slots, complete_slots): (SlotDestinations, SlotDestinations) =
+            let (waiting_slots, slots_to_report): (SlotDestinations, SlotDestinations) =
                 remaining_slots
                     .into_iter()
                     .partition(|(slot, _)| deferred_slots.contains(slot));
-            self.report_complete(&complete_slots, epoch).await?;
+            self.report_slots_complete(&slots_to_report, map_epoch)
+                .await?;
             remaining_slots = waiting_slots;
             if remaining_slots.is_empty() {
                 break;
@@ -148,11 +149,14 @@ impl RepairRound<'_> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
         // Skip slots whose previous disks are lost: deferring such a slot would preserve no copy.
-        let has_guaranteed_holder = |(group, index): &&(PlacementGroupId, ShardIndex)| {
-            map.placement_group(*group).is_some_and(|mapped_group| {
-                map.guaranteed_holder(mapped_group.slot(*index)).is_some()
-            })
-        };
+        let has_guaranteed_holder =
+            |(placement_group_id, index): &&(PlacementGroupId, ShardIndex)| {
+                map.placement_group(*placement_group_id)
+                    .is_some_and(|placement_group| {
+                        map.guaranteed_holder(placement_group.slot(*index))
+                            .is_some()
+                    })
+            };
         let deferrable_slots: BTreeSet<(PlacementGroupId, ShardIndex)> = slots
             .keys()
             .filter(has_guaranteed_holder)
@@ -160,14 +164,15 @@ impl RepairRound<'_> {
             .collect();
         let placement_group_ids: BTreeSet<PlacementGroupId> =
             deferrable_slots.iter().map(|(group, _)| *group).collect();
-        let group_selectors = |group| {
-            ShardIndex::all().map(move |index| StripeSelector::OverridesOfSlot(group, index))
+        let override_selectors_for_group = |placement_group_id| {
+            ShardIndex::all()
+                .map(move |index| StripeSelector::OverridesOfSlot(placement_group_id, index))
         };
         let mut row_scan = StripeRowScan::new(
             metadata,
             placement_group_ids
                 .into_iter()
-                .flat_map(group_selectors)
+                .flat_map(override_selectors_for_group)
                 .collect(),
             ScanFallback::WithOverrides,
         );
@@ -190,22 +195,22 @@ impl RepairRound<'_> {
         Ok(weakened_stripe_counts)
     }
 
-    async fn report_complete(
+    async fn report_slots_complete(
         &self,
         slots: &SlotDestinations,
-        epoch: Epoch,
+        map_epoch: Epoch,
     ) -> Result<(), RoundError> {
         let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
             BTreeMap::new();
         for (slot, disk) in slots {
             slots_by_disk.entry(*disk).or_default().push(*slot);
         }
-        for (disk, slots) in slots_by_disk {
-            for slots in slots.chunks(SLOTS_PER_COMMAND_MAX) {
+        for (disk, disk_slots) in slots_by_disk {
+            for slot_batch in disk_slots.chunks(SLOTS_PER_COMMAND_MAX) {
                 let command = ClusterCommand::SlotsRepaired {
                     disk,
-                    epoch,
-                    slots: slots.to_vec(),
+                    epoch: map_epoch,
+                    slots: slot_batch.to_vec(),
                 };
                 if let Err(error) = self.worker.metadata.cluster_command(command).await? {
                     tracing::warn!(target = %disk, %error, "the metadata service rejected the command to mark a disk's placement \

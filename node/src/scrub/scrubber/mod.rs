@@ -30,8 +30,8 @@ const CYCLE_TIME_FRACTION: (u64, u64) = (4, 5);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// While the disk is serving requests, scrub pauses after each copy. The pause is this many times
 /// as long as the copy took to read.
-const PAUSE_FACTOR: u32 = 3;
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BUSY_PAUSE_FACTOR: u32 = 3;
+const BUSY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How often to check whether a scheduled cycle is due. A scrub that an operator requests starts
 /// without this delay.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ pub(super) struct Scrubber {
     metadata: Metadata,
     counters: Arc<ScrubCounters>,
     config: ScrubConfig,
-    request_number_receiver: watch::Receiver<u64>,
+    operator_request_receiver: watch::Receiver<u64>,
     state: ScrubState,
     /// The state to save in the next checkpoint. It advances only while no bad shard awaits repair.
     checkpoint_state: ScrubState,
@@ -81,7 +81,7 @@ impl Scrubber {
         metadata: Metadata,
         config: ScrubConfig,
         counters: Arc<ScrubCounters>,
-        request_number_receiver: watch::Receiver<u64>,
+        operator_request_receiver: watch::Receiver<u64>,
     ) -> Self {
         let (state, now) = (ScrubState::default(), Instant::now());
         Self {
@@ -89,7 +89,7 @@ impl Scrubber {
             metadata,
             counters,
             config,
-            request_number_receiver,
+            operator_request_receiver,
             state,
             checkpoint_state: state,
             table_scan: None,
@@ -120,7 +120,7 @@ impl Scrubber {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let latest_request_number = *self.request_number_receiver.borrow();
+            let latest_request_number = *self.operator_request_receiver.borrow();
             if self
                 .state
                 .is_cycle_due(self.store.id(), latest_request_number, self.config.cycle)
@@ -144,24 +144,24 @@ impl Scrubber {
     async fn run_next_step(&mut self) -> Result<(), ScrubError> {
         match self.state.phase {
             ScrubPhase::CompareTable => {
-                if self.compare_next_page().await? {
+                if self.advance_table_scan().await? {
                     self.state.phase = ScrubPhase::VerifyCopies(None);
                 }
             }
             ScrubPhase::VerifyCopies(cursor) => self.verify_next_page(cursor).await?,
             ScrubPhase::Idle => {
-                drop(timeout(POLL_INTERVAL, self.request_number_receiver.changed()).await);
+                drop(timeout(POLL_INTERVAL, self.operator_request_receiver.changed()).await);
             }
         }
         Ok(())
     }
 
-    async fn verify_next_page(&mut self, cursor: Option<ShardKey>) -> Result<(), ScrubError> {
+    async fn verify_next_page(&mut self, after_key: Option<ShardKey>) -> Result<(), ScrubError> {
         self.used_bytes = self.store.status().used_bytes;
         self.wait_for_repair().await;
         let page = self
             .store
-            .run_blocking(move |store| store.list_copies(cursor, COPIES_PER_PAGE))
+            .run_blocking(move |store| store.list_copies(after_key, COPIES_PER_PAGE))
             .await??;
         let limiter = RateLimiter::new(self.scrub_bytes_per_second());
         let sequence_limit = self.state.sequence_limit;
@@ -174,26 +174,26 @@ impl Scrubber {
         {
             let previous_disk_request_count = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
-            if *self.request_number_receiver.borrow() > self.state.covered_request_number {
+            if *self.operator_request_receiver.borrow() > self.state.covered_request_number {
                 return Ok(());
             }
             let started_at = Instant::now();
-            self.verify_copy(key).await?;
+            self.verify_and_report(key).await?;
             self.state.bytes_read += record_bytes;
             self.state.phase = ScrubPhase::VerifyCopies(Some(key));
             self.publish_progress();
             if self.store.request_count() != previous_disk_request_count {
-                sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+                sleep((started_at.elapsed() * BUSY_PAUSE_FACTOR).min(BUSY_PAUSE_MAX)).await;
             }
         }
-        match page.next {
+        match page.next_cursor {
             Some(next) => self.state.phase = ScrubPhase::VerifyCopies(Some(next)),
             None => self.finish_cycle(),
         }
         Ok(())
     }
 
-    async fn verify_copy(&self, key: ShardKey) -> Result<(), ScrubError> {
+    async fn verify_and_report(&self, key: ShardKey) -> Result<(), ScrubError> {
         match self.store.verify_async(key).await {
             Ok(()) => self.counters.record_intact(self.store.id()),
             // The shard was deleted after it was listed.
@@ -223,12 +223,12 @@ impl Scrubber {
             target_id,
             ScrubState {
                 uptime_s,
-                cycle_start_s: start_time_s,
+                cycle_start_s,
                 bytes_read: total_bytes_read,
                 ..
             },
         ) = (self.store.id(), self.state);
-        let elapsed_s = uptime_s - start_time_s;
+        let elapsed_s = uptime_s - cycle_start_s;
         tracing::info!(%target_id, seconds = elapsed_s, bytes = total_bytes_read, "scrub finished");
         if self
             .config
@@ -264,21 +264,21 @@ impl Scrubber {
     /// Returns the scrub rate. A cycle that an operator requested runs at the configured maximum. A
     /// scheduled cycle runs just fast enough to finish on time.
     fn scrub_bytes_per_second(&self) -> u64 {
-        let max_rate = self.config.bytes_per_second;
+        let max_bytes_per_second = self.config.bytes_per_second;
         let Some(cycle_period) = self
             .config
             .cycle
             .filter(|_| !self.state.is_operator_requested())
         else {
-            return max_rate;
+            return max_bytes_per_second;
         };
         let budget_s =
             (cycle_period.as_secs() * CYCLE_TIME_FRACTION.0 / CYCLE_TIME_FRACTION.1).max(1);
-        let required_rate = (self.used_bytes / budget_s).max(BYTES_PER_SECOND_MIN);
-        if max_rate == 0 {
-            required_rate
+        let required_bytes_per_second = (self.used_bytes / budget_s).max(BYTES_PER_SECOND_MIN);
+        if max_bytes_per_second == 0 {
+            required_bytes_per_second
         } else {
-            required_rate.min(max_rate)
+            required_bytes_per_second.min(max_bytes_per_second)
         }
     }
 

@@ -11,7 +11,7 @@
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::ShardProblem;
 use crate::store::ShardKey;
-use crate::stripe_table::{ScanFallback, StripeRowScan, fetch_row};
+use crate::stripe_table::{ScanFallback, StripeRowScan, fetch_stripe_row};
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
-    rows: StripeRowScan,
+    row_scan: StripeRowScan,
     /// Shards from the last page of rows that seem to be missing from the disk. They await the
     /// second check, in `confirm_and_report_missing`.
     unconfirmed_missing_keys: Vec<ShardKey>,
@@ -28,7 +28,7 @@ pub(super) struct TableScan {
 impl Scrubber {
     /// Compares the next page of stripe rows with the index, or retries the previous page after an
     /// error. Returns whether the scan is finished.
-    pub(super) async fn compare_next_page(&mut self) -> Result<bool, ScrubError> {
+    pub(super) async fn advance_table_scan(&mut self) -> Result<bool, ScrubError> {
         let started_at = Instant::now();
         let mut scan = match self.table_scan.take() {
             Some(scan) => scan,
@@ -36,7 +36,7 @@ impl Scrubber {
                 let selectors =
                     stripe_selectors(&*self.metadata.refresh_map().await?, self.store.id());
                 TableScan {
-                    rows: StripeRowScan::new(&self.metadata, selectors, ScanFallback::All),
+                    row_scan: StripeRowScan::new(&self.metadata, selectors, ScanFallback::All),
                     unconfirmed_missing_keys: Vec::new(),
                 }
             }
@@ -56,7 +56,7 @@ impl Scrubber {
 
     async fn compare_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
         if scan.unconfirmed_missing_keys.is_empty() {
-            let Some(page) = scan.rows.next_page().await? else {
+            let Some(page) = scan.row_scan.next_page().await? else {
                 return Ok(true);
             };
             let (map, disk_id) = (self.metadata.map(), self.store.id());
@@ -86,7 +86,7 @@ impl Scrubber {
         let mut keys_with_rows = Vec::new();
         for key in missing_keys {
             keys_with_rows.extend(
-                fetch_row(&self.metadata, key.stripe)
+                fetch_stripe_row(&self.metadata, key.stripe)
                     .await?
                     .map(|row| (*key, row)),
             );
@@ -114,10 +114,11 @@ impl Scrubber {
 
 /// Returns selectors for the rows that may have shards on the disk.
 fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
-    let groups = (0..).map(PlacementGroupId).zip(&map.groups);
-    let groups = groups.filter(|(_, group)| group.slots.iter().any(|slot| slot.disk == disk_id));
-    groups
-        .map(|(group, _)| StripeSelector::Group(group))
+    let placement_groups = (0..).map(PlacementGroupId).zip(&map.groups);
+    let groups_on_disk =
+        placement_groups.filter(|(_, group)| group.slots.iter().any(|slot| slot.disk == disk_id));
+    groups_on_disk
+        .map(|(group_id, _)| StripeSelector::Group(group_id))
         .chain([StripeSelector::OverridesToDisk(disk_id)])
         .collect()
 }
@@ -151,7 +152,7 @@ mod tests {
     };
 
     #[test]
-    fn shard_is_expected_on_its_override_disk_or_its_slots_disk_unless_moving() {
+    fn expected_shards_follow_placement() {
         let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),

@@ -21,11 +21,11 @@ impl PeerSession {
     pub(super) async fn reconstruct_for_peer(
         &mut self,
         request_id: u32,
-        row: StripeRow,
-        index: ShardIndex,
-        destination: Remote,
+        stripe_row: StripeRow,
+        shard_index: ShardIndex,
+        peer_memory: Remote,
     ) -> Result<(), SessionError> {
-        let shard_bytes = row.shard_bytes();
+        let shard_bytes = stripe_row.shard_bytes();
         let is_low_on_memory = self.pool.free_bytes()
             < self.pool.capacity_bytes() / MEMORY_RESERVE_DIVISOR + shard_bytes;
         let is_overloaded = is_low_on_memory
@@ -35,8 +35,10 @@ impl PeerSession {
             request_id,
             result: Err(error),
         };
-        if destination.bytes as usize != shard_bytes || shard_bytes > SHARD_BYTES_MAX {
-            return self.send(&error_response(ShardError::Malformed)).await;
+        if peer_memory.bytes as usize != shard_bytes || shard_bytes > SHARD_BYTES_MAX {
+            return self
+                .send_message(&error_response(ShardError::Malformed))
+                .await;
         }
         let output_buffer = if is_overloaded {
             None
@@ -46,18 +48,20 @@ impl PeerSession {
         let (Some(reconstructor), Some(output_buffer)) =
             (self.node_state.reconstructor(), output_buffer)
         else {
-            return self.send(&error_response(ShardError::Overloaded)).await;
+            return self
+                .send_message(&error_response(ShardError::Overloaded))
+                .await;
         };
         let pending_response = self.new_pending_response();
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
             let result = reconstructor
-                .reconstruct_shard(row, index, output_buffer)
+                .reconstruct_shard(stripe_row, shard_index, output_buffer)
                 .await;
             pending_response.send(StorageResponse::Reconstructed {
                 request_id,
-                destination,
+                peer_memory,
                 result,
             });
         });
@@ -67,14 +71,14 @@ impl PeerSession {
     pub(super) async fn on_reconstructed(
         &mut self,
         request_id: u32,
-        destination: Remote,
+        peer_memory: Remote,
         result: Result<FetchedBlocks<Buffer>, ShardError>,
     ) -> Result<(), SessionError> {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
-            Ok(blocks) => self.send_shard(request_id, destination, blocks).await,
+            Ok(blocks) => self.send_shard(request_id, peer_memory, blocks).await,
             Err(error) => {
-                self.send(&FromNode::Fetched {
+                self.send_message(&FromNode::Fetched {
                     request_id,
                     result: Err(error),
                 })

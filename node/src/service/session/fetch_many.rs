@@ -21,18 +21,18 @@ use tenfour_types::shard_service::{
 /// A `FetchMany` request whose reads are in progress.
 struct PendingFetchMany {
     request_id: u32,
-    destination: Remote,
+    peer_memory: Remote,
     batch_buffer: Buffer,
     results: Vec<Result<ShardChecksums, ShardError>>,
     remaining_count: usize,
     pending_response: PendingResponse,
 }
 
-/// Records the result of one range, and copies its data into `batch_buffer` at `offset`. After the
+/// Records the result of one range, and copies its data into `batch_buffer` at `buffer_offset`. After the
 /// last range, passes all results to the session's task.
 fn complete_range(
     pending_batch: &Mutex<Option<PendingFetchMany>>,
-    (position, offset): (usize, usize),
+    (range_index, buffer_offset): (usize, usize),
     result: Result<FetchedBlocks<Buffer>, ShardError>,
 ) {
     let mut pending_batch = pending_batch.lock();
@@ -40,41 +40,43 @@ fn complete_range(
         return;
     };
     let result = result.and_then(|fetched| {
-        let blocks = fetched
-            .memory
-            .get(fetched.range)
+        let data = fetched
+            .buffer
+            .get(fetched.buffer_range)
             .ok_or(ShardError::DiskIo)?;
-        let buffer_slice = batch.batch_buffer.get_mut(offset..offset + blocks.len());
+        let buffer_slice = batch
+            .batch_buffer
+            .get_mut(buffer_offset..buffer_offset + data.len());
         buffer_slice
             .ok_or(ShardError::DiskIo)?
-            .copy_from_slice(blocks);
+            .copy_from_slice(data);
         Ok(fetched.checksums)
     });
-    if let Some(entry) = batch.results.get_mut(position) {
+    if let Some(entry) = batch.results.get_mut(range_index) {
         *entry = result;
     }
     batch.remaining_count -= 1;
     if let Some(batch) = pending_batch.take_if(|batch| batch.remaining_count == 0) {
         batch.pending_response.send(StorageResponse::FetchedMany {
             request_id: batch.request_id,
-            destination: batch.destination,
-            memory: batch.batch_buffer,
+            peer_memory: batch.peer_memory,
+            read_buffer: batch.batch_buffer,
             results: batch.results,
         });
     }
 }
 
 impl PeerSession {
-    pub(super) async fn fetch_many(
+    pub(super) async fn start_fetch_many(
         &mut self,
         request_id: u32,
         ranges: &[BlockRange],
-        destination: Remote,
+        peer_memory: Remote,
     ) -> Result<(), SessionError> {
         let total_bytes: usize = ranges.iter().map(|range| range.bytes as usize).sum();
         if ranges.len() > FETCH_MANY_RANGES_MAX
             || !(1..=FETCH_MANY_BYTES_MAX).contains(&total_bytes)
-            || total_bytes != destination.bytes as usize
+            || total_bytes != peer_memory.bytes as usize
         {
             return Err(SessionError::Protocol(
                 "a batched fetch exceeds the limits, or its size differs from that of its destination buffer",
@@ -87,10 +89,9 @@ impl PeerSession {
             .then(|| self.pool.try_lease(total_bytes))
             .flatten()
         else {
-            let request = request_id;
             return self
-                .send(&FromNode::FetchedMany {
-                    request_id: request,
+                .send_message(&FromNode::FetchedMany {
+                    request_id,
                     results,
                 })
                 .await;
@@ -98,27 +99,27 @@ impl PeerSession {
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         let batch = Arc::new(Mutex::new(Some(PendingFetchMany {
             request_id,
-            destination,
+            peer_memory,
             batch_buffer,
             results,
             remaining_count: ranges.len(),
             pending_response: self.new_pending_response(),
         })));
-        let (mut fetches_by_disk, mut offset) = (BTreeMap::new(), 0);
-        for (position, range) in ranges.iter().enumerate() {
-            let position_and_offset = (position, offset);
-            offset += range.bytes as usize;
+        let (mut fetches_by_disk, mut buffer_offset) = (BTreeMap::new(), 0);
+        for (range_index, range) in ranges.iter().enumerate() {
+            let index_and_offset = (range_index, buffer_offset);
+            buffer_offset += range.bytes as usize;
             let store = self.node_state.disk_for_reading(&range.shard);
-            let store_and_memory = store.and_then(|store| {
-                let batch_buffer = self
+            let store_and_buffer = store.and_then(|store| {
+                let read_buffer = self
                     .pool
                     .try_lease(fetch_buffer_bytes(range.bytes as usize));
-                Ok((store, batch_buffer.ok_or(ShardError::Overloaded)?))
+                Ok((store, read_buffer.ok_or(ShardError::Overloaded)?))
             });
-            let (store, batch_buffer) = match store_and_memory {
-                Ok(store_and_memory) => store_and_memory,
+            let (store, read_buffer) = match store_and_buffer {
+                Ok(store_and_buffer) => store_and_buffer,
                 Err(error) => {
-                    complete_range(&batch, position_and_offset, Err(error));
+                    complete_range(&batch, index_and_offset, Err(error));
                     continue;
                 }
             };
@@ -129,16 +130,12 @@ impl PeerSession {
             };
             let batch = batch.clone();
             let on_done: FetchCallback<Buffer> = Box::new(move |result| {
-                complete_range(
-                    &batch,
-                    position_and_offset,
-                    result.map_err(|(_, error)| error),
-                );
+                complete_range(&batch, index_and_offset, result.map_err(|(_, error)| error));
             });
             let (_, fetches) = fetches_by_disk
                 .entry(range.shard.disk)
                 .or_insert_with(|| (store, Vec::new()));
-            fetches.push((fetch_range, batch_buffer, on_done));
+            fetches.push((fetch_range, read_buffer, on_done));
         }
         for (store, fetches) in fetches_by_disk.into_values() {
             store.fetch_many_unverified(fetches);
@@ -149,7 +146,7 @@ impl PeerSession {
     pub(super) async fn on_fetched_many(
         &mut self,
         request_id: u32,
-        destination: Remote,
+        peer_memory: Remote,
         batch_buffer: Buffer,
         results: Vec<Result<ShardChecksums, ShardError>>,
     ) -> Result<(), SessionError> {
@@ -160,7 +157,7 @@ impl PeerSession {
         }
         .to_bytes();
         self.connection
-            .post_write_then_send(batch_buffer.freeze(), destination, message.into())
+            .post_write_then_send(batch_buffer.freeze(), peer_memory, message.into())
             .await?;
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::store::record::{RecordMemory, Tombstone};
 use crate::store::redo::RedoChanges;
 use crate::store::scan::ScannedRecord;
 use crate::store::shared::SharedDiskState;
-use crate::store::space::State;
+use crate::store::space::SpaceState;
 use tenfour_types::shard_service::ShardError;
 
 /// Records scanned from one segment, in order.
@@ -46,36 +46,36 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     ) -> Result<Vec<Tombstone>, ShardError> {
         let BackfillBatch {
             gap,
-            index_generation: generation,
+            index_generation: rebuild_generation,
             remaining_gap,
             segment_number,
             records: scanned_records,
         } = batch;
         let SharedDiskState { index, space, .. } = &*self.shared;
-        if space.lock().gap != Some(gap) || index.rebuild_generation() != generation {
+        if space.lock().gap != Some(gap) || index.rebuild_generation() != rebuild_generation {
             return Err(ShardError::Overloaded);
         }
         let mut tombstones = Vec::new();
         for record in &scanned_records {
             // Do the lookups before taking the lock, since they may block on index I/O.
-            let redo_changes = RedoChanges::new(index, segment_number, record)
+            let index_changes = RedoChanges::new(index, segment_number, record)
                 .map_err(|error| self.shared.handle_index_error(&error))?;
             let mut state = space.lock();
-            if let Some((key, newest_row)) = redo_changes.already_indexed_row
+            if let Some((key, newest_row)) = index_changes.already_indexed_row
                 && newest_row.sequence > record.sequence
                 && was_written_after_gap(&state, &gap, &newest_row)
             {
-                let segment_generation = state
+                let segment_generation_id = state
                     .segments
                     .get(&segment_number)
                     .map_or(0, |segment| segment.header.generation_id);
                 tombstones.push(Tombstone {
                     key,
-                    segment_generation_id: segment_generation,
+                    segment_generation_id,
                     sequence: record.sequence,
                 });
             }
-            redo_changes.apply(index, &mut state, segment_number);
+            index_changes.apply(index, &mut state, segment_number);
         }
         space.lock().gap = remaining_gap;
         Ok(tombstones)
@@ -91,10 +91,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 }
 
 /// Returns whether the record at `row` was written after the end of the gap.
-fn was_written_after_gap<F>(state: &State<F>, gap: &UnindexedRange, row: &IndexRow) -> bool {
+fn was_written_after_gap<F>(state: &SpaceState<F>, gap: &UnindexedRange, row: &IndexRow) -> bool {
     let segment_order = state
         .segments
-        .get(&row.segment)
+        .get(&row.segment_number)
         .map_or(0, |segment| segment.header.order);
     (segment_order, row.offset) >= (gap.last_order, gap.end_offset)
 }

@@ -8,7 +8,7 @@ use super::Appender;
 use crate::disk::Disk;
 use crate::store::index::{ROWS_BEFORE_CHECKPOINT, ROWS_IN_MEMORY_MAX};
 use crate::store::record::RecordMemory;
-use crate::store::space::State;
+use crate::store::space::SpaceState;
 use std::time::{Duration, Instant};
 
 /// A checkpoint is due once the log has advanced by this many segments since the last checkpoint.
@@ -26,7 +26,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let segments_since_checkpoint = {
             let state = self.shared.space.lock();
             state
-                .position()
+                .log_end_position()
                 .order
                 .saturating_sub(state.checkpointed_order)
         };
@@ -62,11 +62,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if state.pending_checkpoint.is_some() {
             return false;
         }
-        let position = state.position();
+        let position = state.log_end_position();
         state.pending_checkpoint = self
             .shared
             .index
-            .freeze(position, || state.take_checkpoint_meta());
+            .freeze_recent_rows(position, || state.take_checkpoint_meta());
         self.shared.space.maintenance_wakeup.notify_one();
         state.pending_checkpoint.is_some()
     }
@@ -87,7 +87,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    fn can_checkpoint(&self, state: &State<D::File>) -> bool {
+    fn can_checkpoint(&self, state: &SpaceState<D::File>) -> bool {
         let is_in_service = !self.shared.health.is_poisoned() && !self.shared.index.is_broken();
         !state.is_stopping && !state.is_checkpoint_blocked && is_in_service
     }
@@ -96,8 +96,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// clears the disk-full flags, so that the maintenance thread searches for a free segment
     /// again.
     pub(super) fn checkpoint_and_wait(&self) {
-        let current_order = self.shared.space.lock().position().order;
-        self.checkpoint_until(|state| state.checkpointed_order >= current_order);
+        let active_segment_order = self.shared.space.lock().log_end_position().order;
+        self.checkpoint_until(|state| state.checkpointed_order >= active_segment_order);
         self.shared.space.lock().clear_full_flags();
     }
 
@@ -105,7 +105,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.checkpoint_until(|_| self.shared.index.recent_row_count() < ROWS_IN_MEMORY_MAX);
     }
 
-    fn checkpoint_until(&self, is_done: impl Fn(&State<D::File>) -> bool) {
+    fn checkpoint_until(&self, is_done: impl Fn(&SpaceState<D::File>) -> bool) {
         loop {
             self.start_checkpoint();
             let mut state = self.shared.space.lock();
@@ -124,7 +124,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 mod tests {
     use super::*;
     use crate::disk::{AlignedBuffer, FaultyDisk};
-    use crate::store::open::{RecoveredState, recover};
+    use crate::store::open::{RecoveredState, recover_disk};
     use crate::store::progress::ScanProgress;
     use crate::store::queue::JobQueue;
     use crate::store::shared::{DiskHealth, SharedDiskState};
@@ -141,11 +141,11 @@ mod tests {
             cluster,
             disk_id,
             node,
-            generation: 5,
+            disk_generation: 5,
             segment_bytes: 1 << 20,
         };
         let superblock_file = create(&disk, superblock).unwrap();
-        let recovery_result = recover(
+        let recovery_result = recover_disk(
             &disk,
             &superblock,
             16 << 20,
@@ -155,7 +155,7 @@ mod tests {
         let RecoveredState {
             index,
             space,
-            torn_record_offsets: torn_offsets,
+            torn_record_offsets,
         } = recovery_result.unwrap();
         let health = Arc::new(DiskHealth::new(
             disk_id,
@@ -172,7 +172,8 @@ mod tests {
         });
         let queue = Arc::new(JobQueue::new(1));
         let appender =
-            Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, torn_offsets).unwrap();
+            Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, torn_record_offsets)
+                .unwrap();
         shared.health.poison("writing records", &"no");
         appender.start_checkpoint();
         assert!(shared.space.lock().pending_checkpoint.is_none());

@@ -3,7 +3,7 @@
 //!
 //! Each step has its own type:
 //!
-//! - A [`Batch`] is in memory.
+//! - A [`UnwrittenBatch`] is in memory.
 //! - A [`WrittenBatch`] has been written.
 //! - A [`FlushedBatch`] has been through `fdatasync`.
 //! - A [`ConfirmedBatch`] has also passed a check that the disk's directory still exists.
@@ -29,7 +29,7 @@ pub struct Durable(());
 /// The result of writing one shard. The buffer is returned even on failure.
 pub struct StoreOutcome<M> {
     /// The record's buffer.
-    pub memory: M,
+    pub buffer: M,
     /// If this is an error, the record was not stored.
     pub result: Result<Durable, ShardError>,
 }
@@ -41,14 +41,14 @@ pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
 pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
 
 /// Records that will be written and flushed together.
-pub(in crate::store) struct Batch<F, M> {
+pub(in crate::store) struct UnwrittenBatch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
     pending_writes: Vec<PendingWrite<M>>,
-    keys: HashSet<ShardKey>,
+    pending_keys: HashSet<ShardKey>,
     /// Writes of shards that are already on the disk or in `pending_writes`. They are acknowledged
     /// with the batch, but not written again.
     duplicate_writes: Vec<(M, StoreCallback<M>)>,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 pub(in crate::store) struct BatchPosition<F> {
@@ -71,14 +71,14 @@ pub(in crate::store) struct IndexUpdate {
     pub(in crate::store) replaced_row: Option<IndexRow>,
 }
 
-impl<F, M: RecordMemory> Batch<F, M> {
+impl<F, M: RecordMemory> UnwrittenBatch<F, M> {
     pub(in crate::store) fn new() -> Self {
         Self {
             position: None,
             pending_writes: Vec::new(),
-            keys: HashSet::new(),
+            pending_keys: HashSet::new(),
             duplicate_writes: Vec::new(),
-            bytes: 0,
+            total_bytes: 0,
         }
     }
 
@@ -86,16 +86,16 @@ impl<F, M: RecordMemory> Batch<F, M> {
         self.pending_writes.is_empty() && self.duplicate_writes.is_empty()
     }
 
-    pub(in crate::store) fn bytes(&self) -> usize {
-        self.bytes
+    pub(in crate::store) fn total_bytes(&self) -> usize {
+        self.total_bytes
     }
 
     pub(in crate::store) fn contains(&self, key: &ShardKey) -> bool {
-        self.keys.contains(key)
+        self.pending_keys.contains(key)
     }
 
-    pub(in crate::store) fn add_duplicate(&mut self, memory: M, callback: StoreCallback<M>) {
-        self.duplicate_writes.push((memory, callback));
+    pub(in crate::store) fn add_duplicate(&mut self, buffer: M, callback: StoreCallback<M>) {
+        self.duplicate_writes.push((buffer, callback));
     }
 
     pub(in crate::store) fn add_record(
@@ -105,16 +105,16 @@ impl<F, M: RecordMemory> Batch<F, M> {
         replaced_row: Option<IndexRow>,
         callback: StoreCallback<M>,
     ) {
-        let update = IndexUpdate {
+        let index_update = IndexUpdate {
             key: record.key(),
             row,
             replaced_row,
         };
-        self.bytes += record.bytes().len();
-        self.keys.insert(update.key);
+        self.total_bytes += record.bytes().len();
+        self.pending_keys.insert(index_update.key);
         self.pending_writes.push(PendingWrite {
             record,
-            index_update: update,
+            index_update,
             callback,
         });
     }
@@ -136,7 +136,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let io_timers = &shared.health.timers;
         let write_result = io_timers
             .writes
-            .time(|| engine.write(&position.file, u64::from(position.offset), &record_buffers));
+            .measure(|| engine.write(&position.file, u64::from(position.offset), &record_buffers));
         match io_timers.count_if_error(write_result) {
             Ok(()) => Ok(WrittenBatch(self)),
             // ENOSPC is fatal like any other error here, since the segment's space was already
@@ -161,7 +161,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
 }
 
 /// A batch that is written but not flushed, so a power loss can still drop it.
-pub(in crate::store) struct WrittenBatch<F, M>(Batch<F, M>);
+pub(in crate::store) struct WrittenBatch<F, M>(UnwrittenBatch<F, M>);
 
 impl<F, M: RecordMemory> WrittenBatch<F, M> {
     /// Calls `fdatasync` once for the whole batch. A failure is never retried. It poisons the disk,
@@ -183,7 +183,7 @@ impl<F, M: RecordMemory> WrittenBatch<F, M> {
 }
 
 /// A batch that is durable, provided that the disk's directory is still in place.
-pub(in crate::store) struct FlushedBatch<F, M>(Batch<F, M>);
+pub(in crate::store) struct FlushedBatch<F, M>(UnwrittenBatch<F, M>);
 
 impl<F, M: RecordMemory> FlushedBatch<F, M> {
     /// Checks that the disk's directory is still in place, so that a restart will find the records.
@@ -225,9 +225,9 @@ pub(in crate::store) struct ConfirmedBatch<M> {
 
 impl<M> ConfirmedBatch<M> {
     pub(in crate::store) fn acknowledge(self) {
-        for (memory, callback) in self.callbacks {
+        for (buffer, callback) in self.callbacks {
             callback(StoreOutcome {
-                memory,
+                buffer,
                 result: Ok(Durable(())),
             });
         }
@@ -242,9 +242,9 @@ pub(in crate::store) struct FailedBatch<M> {
 
 impl<M> FailedBatch<M> {
     pub(in crate::store) fn send_errors(self) {
-        for (memory, callback) in self.callbacks {
+        for (buffer, callback) in self.callbacks {
             callback(StoreOutcome {
-                memory,
+                buffer,
                 result: Err(self.error),
             });
         }
@@ -258,13 +258,13 @@ pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::IoEngine,
     shared: &SharedDiskState<D>,
     position: &BatchPosition<D::File>,
-    records: &[&[u8]],
+    record_buffers: &[&[u8]],
     operation_description: &str,
 ) -> Result<Durable, ShardError> {
     let io_timers = &shared.health.timers;
     let write_result = io_timers
         .writes
-        .time(|| engine.write(&position.file, u64::from(position.offset), records));
+        .measure(|| engine.write(&position.file, u64::from(position.offset), record_buffers));
     if let Err(error) = io_timers
         .count_if_error(write_result)
         .and_then(|()| flush_with_metrics(engine, position.file.as_ref(), shared))
@@ -294,7 +294,7 @@ fn flush_with_metrics<D: Disk>(
     shared: &SharedDiskState<D>,
 ) -> std::io::Result<()> {
     let io_timers = &shared.health.timers;
-    io_timers.count_if_error(io_timers.flushes.time(|| engine.flush(file)))?;
+    io_timers.count_if_error(io_timers.flushes.measure(|| engine.flush(file)))?;
     shared.health.flush_count.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }

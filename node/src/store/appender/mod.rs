@@ -29,10 +29,10 @@ use crate::store::record::{
 };
 use crate::store::segment::FIRST_RECORD_OFFSET;
 use crate::store::shared::SharedDiskState;
-use crate::store::space::{Allocation, AllocationPurpose};
+use crate::store::space::{AllocationOutcome, AllocationPurpose};
 use commit::{
-    Batch, BatchPosition, DeleteCallback, Durable, IndexUpdate, StoreCallback, StoreOutcome,
-    durable_if_empty, write_durably,
+    BatchPosition, DeleteCallback, Durable, IndexUpdate, StoreCallback, StoreOutcome,
+    UnwrittenBatch, durable_if_empty, write_durably,
 };
 use moves::MoveResultSender;
 use std::sync::Arc;
@@ -44,12 +44,15 @@ use tenfour_types::shard_service::ShardError;
 const BATCH_JOBS_MAX: usize = 256;
 /// A batch is committed as soon as it reaches this size.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The result of `Appender::allocate`.
+/// The result of `Appender::allocate_log_space`.
 ///
 /// The first element is the batch to continue with. It is a new batch if the old one had to be
 /// committed. The second is the segment number, offset and stamp of the allocated space. A stamp is
 /// the record prefix that ties a record to its log position.
-type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, RecordStamp), ShardError>);
+type AllocationResult<F, M> = (
+    UnwrittenBatch<F, M>,
+    Result<(u32, u32, RecordStamp), ShardError>,
+);
 
 pub(super) enum AppendJob<M> {
     Store(VerifiedRecord<M>, StoreCallback<M>),
@@ -66,7 +69,7 @@ impl<M: RecordMemory> AppendJob<M> {
         match self {
             Self::Store(record, callback) => {
                 callback(StoreOutcome {
-                    memory: record.into_memory(),
+                    buffer: record.into_memory(),
                     result: Err(error),
                 });
             }
@@ -92,15 +95,16 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn new(
         shared: Arc<SharedDiskState<D>>,
         job_queue: Arc<JobQueue<AppendJob<M>>>,
-        torn_offsets: Vec<u32>,
+        torn_record_offsets: Vec<u32>,
     ) -> std::io::Result<Self> {
-        let (engine, next_sequence) = (shared.disk.engine()?, shared.space.lock().next_sequence);
+        let (engine, next_sequence) =
+            (shared.disk.new_engine()?, shared.space.lock().next_sequence);
         Ok(Self {
             shared,
             engine,
             job_queue,
             next_sequence,
-            torn_offsets,
+            torn_offsets: torn_record_offsets,
         })
     }
 
@@ -128,7 +132,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 
     fn process_jobs(&mut self, jobs: &mut Vec<AppendJob<M>>) {
-        let mut batch = Batch::new();
+        let mut batch = UnwrittenBatch::new();
         // Apply backfill jobs first: the scanned records are older than any shard written in this
         // batch, and the index must see them in that order.
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
@@ -143,21 +147,21 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 }
                 AppendJob::Store(record, callback) => {
                     batch = self.add_record_to_batch(batch, record, callback);
-                    if batch.bytes() >= BATCH_BYTES_MAX {
+                    if batch.total_bytes() >= BATCH_BYTES_MAX {
                         self.commit_batch(batch);
-                        batch = Batch::new();
+                        batch = UnwrittenBatch::new();
                     }
                 }
                 AppendJob::Delete(keys, callback) => {
                     // Commit the batch before deleting: the delete must find earlier writes in the
                     // index, and later writes must not see the deleted copies.
                     self.commit_batch(batch);
-                    batch = Batch::new();
-                    callback(self.delete(&keys));
+                    batch = UnwrittenBatch::new();
+                    callback(self.delete_shards(&keys));
                 }
                 AppendJob::Move(move_batch, result_sender) => {
                     self.commit_batch(batch);
-                    batch = Batch::new();
+                    batch = UnwrittenBatch::new();
                     let is_last_move_batch = move_batch.records.is_empty();
                     drop(result_sender.send(self.apply_move_batch(move_batch)));
                     if is_last_move_batch {
@@ -177,20 +181,20 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// duplicate is acknowledged with the batch, but not written.
     fn add_record_to_batch(
         &mut self,
-        mut batch: Batch<D::File, M>,
+        mut batch: UnwrittenBatch<D::File, M>,
         mut record: VerifiedRecord<M>,
         callback: StoreCallback<M>,
-    ) -> Batch<D::File, M> {
+    ) -> UnwrittenBatch<D::File, M> {
         let key = record.key();
         if batch.contains(&key) {
             batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
-        let lookup_result = self.shared.locate_indexed(&key);
+        let lookup_result = self.shared.locate_ignoring_rebuild(&key);
         if let Err(error @ (ShardError::DiskOutOfService | ShardError::Overloaded)) = lookup_result
         {
             callback(StoreOutcome {
-                memory: record.into_memory(),
+                buffer: record.into_memory(),
                 result: Err(error),
             });
             return batch;
@@ -201,8 +205,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return batch;
         }
         let replaced_row = lookup_result.ok();
-        let record_len = record.header().record_bytes() as u32;
-        let (batch, allocation) = self.allocate(batch, record_len, AllocationPurpose::Shard);
+        let record_bytes = record.header().record_bytes() as u32;
+        let (batch, allocation) =
+            self.allocate_log_space(batch, record_bytes, AllocationPurpose::Shard);
         let (segment_number, offset, stamp) = match allocation {
             Ok(allocation) => allocation,
             Err(error) => {
@@ -210,7 +215,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     self.shared.index.mark_damaged(key);
                 }
                 callback(StoreOutcome {
-                    memory: record.into_memory(),
+                    buffer: record.into_memory(),
                     result: Err(error),
                 });
                 return batch;
@@ -218,7 +223,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         };
         let mut batch = batch;
         let row = IndexRow {
-            segment: segment_number,
+            segment_number,
             offset,
             payload_bytes: record.header().payload_bytes,
             sequence: stamp.sequence_number,
@@ -227,7 +232,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             batch.add_record(record, row, replaced_row, callback);
         } else {
             callback(StoreOutcome {
-                memory: record.into_memory(),
+                buffer: record.into_memory(),
                 result: Err(ShardError::Malformed),
             });
         }
@@ -236,9 +241,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     /// Allocates `requested_bytes` of the log, directly after the batch's records. If they do not
     /// fit there, commits the batch first and continues with a new one.
-    pub(super) fn allocate(
+    pub(super) fn allocate_log_space(
         &mut self,
-        mut batch: Batch<D::File, M>,
+        mut batch: UnwrittenBatch<D::File, M>,
         requested_bytes: u32,
         purpose: AllocationPurpose,
     ) -> AllocationResult<D::File, M> {
@@ -263,44 +268,44 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return (batch, Err(ShardError::DiskFull));
             }
             match self.shared.space.allocate(requested_bytes, purpose) {
-                Allocation::Allocated {
+                AllocationOutcome::Allocated {
                     segment_number,
-                    generation_id: generation,
+                    generation_id,
                     offset,
                     file,
                 } => {
                     if batch.position.is_none() {
                         batch.position = Some(BatchPosition { file, offset });
                     }
-                    let (sequence, record_bytes) = (self.next_sequence, requested_bytes);
+                    let (sequence_number, record_bytes) = (self.next_sequence, requested_bytes);
                     let stamp = RecordStamp {
-                        segment_generation: generation,
-                        sequence_number: sequence,
+                        segment_generation: generation_id,
+                        sequence_number,
                         record_bytes,
                         offset,
                     };
                     self.next_sequence += 1;
                     return (batch, Ok((segment_number, offset, stamp)));
                 }
-                Allocation::Full if self.shared.space.lock().awaits_checkpoint() => {
+                AllocationOutcome::Full if self.shared.space.lock().awaits_checkpoint() => {
                     self.commit_batch(batch);
-                    batch = Batch::new();
+                    batch = UnwrittenBatch::new();
                     self.checkpoint_and_wait();
                 }
-                Allocation::Full => return (batch, Err(ShardError::DiskFull)),
-                Allocation::NextSegment => {
+                AllocationOutcome::Full => return (batch, Err(ShardError::DiskFull)),
+                AllocationOutcome::NextSegment => {
                     self.commit_batch(batch);
-                    batch = Batch::new();
+                    batch = UnwrittenBatch::new();
                     self.shared.space.roll_segment();
                 }
-                Allocation::Pending => {
+                AllocationOutcome::Pending => {
                     self.commit_batch(batch);
-                    batch = Batch::new();
+                    batch = UnwrittenBatch::new();
                     let SharedDiskState { health, space, .. } = &*self.shared;
                     health
                         .timers
                         .space_waits
-                        .time(|| space.wait_for_space(requested_bytes, purpose));
+                        .measure(|| space.wait_for_space(requested_bytes, purpose));
                 }
             }
         }
@@ -311,7 +316,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     ///
     /// A crash before the flush may leave torn records, which recovery skips. A crash after the
     /// flush leaves complete but unacknowledged records, which may not be in the index yet.
-    fn commit_batch(&mut self, batch: Batch<D::File, M>) {
+    fn commit_batch(&mut self, batch: UnwrittenBatch<D::File, M>) {
         if batch.is_empty() {
             return;
         }
@@ -339,8 +344,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             row, replaced_row, ..
         } in index_updates
         {
-            if let Some(old_row) = replaced_row {
-                state.update_live_stats(old_row, false);
+            if let Some(replaced_row) = replaced_row {
+                state.update_live_stats(replaced_row, false);
             }
             state.update_live_stats(row, true);
         }
@@ -353,7 +358,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 
     /// Deletes shards from this disk: first writes durable tombstones, then removes the index rows.
-    fn delete(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
+    fn delete_shards(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
         }
@@ -404,7 +409,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// would supersede an earlier, intact copy of the same shard, and the tombstone would then
     /// delete the shard.
     fn erase_torn_records(&mut self) -> std::io::Result<()> {
-        let torn_offsets = std::mem::take(&mut self.torn_offsets);
+        let torn_record_offsets = std::mem::take(&mut self.torn_offsets);
         let file = self
             .shared
             .space
@@ -412,11 +417,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .active_head
             .as_ref()
             .map(|head| Arc::clone(&head.file));
-        let Some(file) = file.filter(|_| !torn_offsets.is_empty()) else {
+        let Some(file) = file.filter(|_| !torn_record_offsets.is_empty()) else {
             return Ok(());
         };
         let zeroes = AlignedBuffer::zeroed(BLOCK_BYTES);
-        for offset in torn_offsets {
+        for offset in torn_record_offsets {
             self.engine.write(&file, offset.into(), &[&zeroes])?;
         }
         self.engine.flush(&file)
@@ -427,7 +432,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let generation_id_of = |row: &IndexRow| {
             state
                 .segments
-                .get(&row.segment)
+                .get(&row.segment_number)
                 .map_or(0, |segment| segment.header.generation_id)
         };
         deleted_rows
@@ -451,17 +456,18 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .map(encode_tombstones)
             .collect();
         let total_bytes = (records.len() * BLOCK_BYTES) as u32;
-        let (batch, allocation) = self.allocate(Batch::new(), total_bytes, purpose);
+        let (batch, allocation) =
+            self.allocate_log_space(UnwrittenBatch::new(), total_bytes, purpose);
         let (segment_number, _, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOutOfService)?;
         let offsets = (first_stamp.offset..).step_by(BLOCK_BYTES);
-        for ((sequence, offset), record) in (first_stamp.sequence_number..)
+        for ((sequence_number, offset), record) in (first_stamp.sequence_number..)
             .zip(offsets)
             .zip(&mut records)
         {
             let record_bytes = BLOCK_BYTES as u32;
             if !(RecordStamp {
-                sequence_number: sequence,
+                sequence_number,
                 record_bytes,
                 offset,
                 ..first_stamp

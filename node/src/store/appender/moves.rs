@@ -5,7 +5,7 @@
 //! the new copy is durable and indexed.
 
 use super::Appender;
-use super::commit::{Batch, IndexUpdate, write_durably};
+use super::commit::{IndexUpdate, UnwrittenBatch, write_durably};
 use crate::disk::{AlignedBuffer, Disk};
 use crate::store::index::IndexRow;
 use crate::store::record::{RecordMemory, Tombstone, VerifiedRecord};
@@ -57,34 +57,43 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     fn move_records(
         &mut self,
-        candidates: Vec<RecordToMove>,
+        requested_moves: Vec<RecordToMove>,
     ) -> Result<Vec<Tombstone>, ShardError> {
-        let mut records_to_move = Vec::with_capacity(candidates.len());
-        for candidate in candidates {
+        let mut records_to_move = Vec::with_capacity(requested_moves.len());
+        for record_to_move in requested_moves {
             // Skip records that were deleted or stored again since they were read.
-            if self.shared.locate_if_present(&candidate.record.key())? == Some(candidate.row) {
-                records_to_move.push(candidate);
+            if self
+                .shared
+                .locate_if_present(&record_to_move.record.key())?
+                == Some(record_to_move.row)
+            {
+                records_to_move.push(record_to_move);
             }
         }
         let total_bytes = records_to_move
             .iter()
-            .map(|candidate| candidate.record.bytes().len() as u32)
+            .map(|record_to_move| record_to_move.record.bytes().len() as u32)
             .sum();
         if records_to_move.is_empty() {
             return Ok(Vec::new());
         }
-        let (batch, allocation) =
-            self.allocate(Batch::new(), total_bytes, AllocationPurpose::MovedShard);
+        let (batch, allocation) = self.allocate_log_space(
+            UnwrittenBatch::new(),
+            total_bytes,
+            AllocationPurpose::MovedShard,
+        );
         let (segment_number, mut offset, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOutOfService)?;
         let mut index_updates = Vec::with_capacity(records_to_move.len());
-        for (sequence, candidate) in (first_stamp.sequence_number..).zip(&mut records_to_move) {
+        for (sequence_number, record_to_move) in
+            (first_stamp.sequence_number..).zip(&mut records_to_move)
+        {
             let (key, record_bytes) = (
-                candidate.record.key(),
-                candidate.record.bytes().len() as u32,
+                record_to_move.record.key(),
+                record_to_move.record.bytes().len() as u32,
             );
-            if !candidate.record.write_stamp(RecordStamp {
-                sequence_number: sequence,
+            if !record_to_move.record.write_stamp(RecordStamp {
+                sequence_number,
                 record_bytes,
                 offset,
                 ..first_stamp
@@ -92,22 +101,22 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return Err(ShardError::Malformed);
             }
             let row = IndexRow {
-                segment: segment_number,
+                segment_number,
                 offset,
-                sequence,
-                ..candidate.row
+                sequence: sequence_number,
+                ..record_to_move.row
             };
             index_updates.push(IndexUpdate {
                 key,
                 row,
-                replaced_row: Some(candidate.row),
+                replaced_row: Some(record_to_move.row),
             });
             offset += record_bytes;
         }
         self.next_sequence = first_stamp.sequence_number + index_updates.len() as u64;
         let record_buffers: Vec<&[u8]> = records_to_move
             .iter()
-            .map(|candidate| candidate.record.bytes())
+            .map(|record_to_move| record_to_move.record.bytes())
             .collect();
         write_durably(
             &mut self.engine,
@@ -118,7 +127,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         )?;
         let old_rows: Vec<_> = records_to_move
             .iter()
-            .map(|candidate| (candidate.record.key(), candidate.row))
+            .map(|record_to_move| (record_to_move.record.key(), record_to_move.row))
             .collect();
         let old_copy_tombstones = self.build_tombstones(&old_rows);
         self.update_index(&index_updates);

@@ -18,7 +18,7 @@ use crate::store::errors::is_out_of_descriptors;
 use crate::store::index::{ROWS_BEFORE_CHECKPOINT, UnindexedRange};
 use crate::store::queue::JobQueue;
 use crate::store::record::{RecordMemory, ShardKey, Tombstone};
-use crate::store::scan::{Entry, ScannedRecord, SegmentScanner};
+use crate::store::scan::{RecordContent, ScannedRecord, SegmentScanner};
 use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader, segment_file_name};
 use crate::store::shared::SharedDiskState;
 use std::sync::atomic::Ordering;
@@ -58,7 +58,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn scan_unindexed_segments(&mut self) -> Result<(), ShardError> {
         // This empty job completes only after the appender has erased the torn records.
         submit_backfill_batch(&self.append_queue, None)?;
-        let (unindexed_segments, index_generation) = {
+        let (unindexed_segments, rebuild_generation) = {
             let state = self.shared.space.lock();
             (
                 state.unindexed_segments(),
@@ -82,7 +82,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             };
             for attempts_left in (0..SCAN_ATTEMPTS_MAX).rev() {
                 outcome =
-                    self.backfill_segment((gap, index_generation), header, attempts_left == 0)?;
+                    self.backfill_segment((gap, rebuild_generation), header, attempts_left == 0)?;
                 if !outcome.has_unreadable_blocks {
                     break;
                 }
@@ -104,7 +104,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             // No segments exist in the rest of the gap, so close it with an empty batch.
             let empty_batch = BackfillBatch {
                 gap,
-                index_generation,
+                index_generation: rebuild_generation,
                 remaining_gap: None,
                 segment_number: 0,
                 records: Vec::new(),
@@ -119,14 +119,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// scanned again, unless this is the last attempt.
     fn backfill_segment(
         &mut self,
-        (gap, index_generation): (UnindexedRange, u64),
+        (gap, rebuild_generation): (UnindexedRange, u64),
         header: &SegmentHeader,
         is_last_attempt: bool,
     ) -> Result<SegmentScanOutcome, ShardError> {
         let Self {
             shared,
             engine,
-            append_queue: queue,
+            append_queue,
             pending_tombstones,
             ..
         } = self;
@@ -185,12 +185,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             };
             let batch = BackfillBatch {
                 gap,
-                index_generation,
+                index_generation: rebuild_generation,
                 remaining_gap,
                 segment_number: header.number,
                 records,
             };
-            let tombstones = submit_backfill_batch(queue, Some(batch))?;
+            let tombstones = submit_backfill_batch(append_queue, Some(batch))?;
             pending_tombstones.extend(
                 tombstones
                     .into_iter()
@@ -198,7 +198,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             );
             while shared.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT {
                 sleep_unless_stopping(shared, RETRY_INTERVAL);
-                submit_backfill_batch(queue, None)?;
+                submit_backfill_batch(append_queue, None)?;
             }
             if is_at_end {
                 return Ok(SegmentScanOutcome {
@@ -247,19 +247,21 @@ impl BackfillThrottle {
 /// Returns the shard keys that a record refers to.
 fn record_keys(record: &ScannedRecord) -> Vec<ShardKey> {
     match &record.content {
-        Entry::Shard(shard) => vec![ShardKey::from(shard)],
-        Entry::Tombstones(tombstones) => tombstones.iter().map(|tombstone| tombstone.key).collect(),
-        Entry::Torn(_) => Vec::new(),
+        RecordContent::Shard(shard_header) => vec![ShardKey::from(shard_header)],
+        RecordContent::Tombstones(tombstones) => {
+            tombstones.iter().map(|tombstone| tombstone.key).collect()
+        }
+        RecordContent::Torn(_) => Vec::new(),
     }
 }
 
 /// Submits a batch to the appender, and waits until it is applied.
 fn submit_backfill_batch<M: RecordMemory>(
-    queue: &AppendQueue<M>,
+    append_queue: &AppendQueue<M>,
     batch: Option<BackfillBatch>,
 ) -> Result<Vec<Tombstone>, ShardError> {
     let (sender, receiver) = sync_channel(1);
-    queue
+    append_queue
         .push_background(AppendJob::Backfill(batch, sender))
         .map_err(|_| ShardError::Overloaded)?;
     receiver.recv().map_err(|_| ShardError::DiskOutOfService)?

@@ -26,19 +26,19 @@ pub struct CopyPage {
     /// Sorted by key. May be empty even if more pages follow.
     pub copies: Vec<StoredCopy>,
     /// The key after which the next page starts; `None` on the last page.
-    pub next: Option<ShardKey>,
+    pub next_cursor: Option<ShardKey>,
 }
 
 impl Index {
-    /// Returns at most `limit` copies with keys greater than `cursor`.
+    /// Returns at most `limit` copies with keys greater than `after_key`.
     pub(in crate::store) fn list_copies(
         &self,
-        cursor: Option<ShardKey>,
+        after_key: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, fjall::Error> {
         loop {
             let checkpoint_count = self.checkpoint_count();
-            let page = self.read_page_once(cursor, limit)?;
+            let page = self.read_page_once(after_key, limit)?;
             // Retry if a checkpoint moved rows from memory to the on-disk database during the read.
             // The read scans the database first and memory second, so it may have missed those
             // rows. Retries are rare, because checkpoints are thousands of rows apart.
@@ -50,11 +50,11 @@ impl Index {
 
     fn read_page_once(
         &self,
-        cursor: Option<ShardKey>,
+        after_key: Option<ShardKey>,
         limit: usize,
     ) -> Result<CopyPage, fjall::Error> {
-        let checkpointed_rows = self.checkpointed_rows(cursor, limit)?;
-        let mut next_cursor = checkpointed_rows
+        let checkpointed_rows = self.checkpointed_rows(after_key, limit)?;
+        let mut page_end_key = checkpointed_rows
             .last()
             .map(|(key, _)| *key)
             .filter(|_| checkpointed_rows.len() == limit);
@@ -67,7 +67,7 @@ impl Index {
         };
         let mut in_memory_rows = Vec::new();
         self.for_each_in_memory_row(&mut |key, row| {
-            if Some(*key) > cursor && is_at_or_before(key, next_cursor) {
+            if Some(*key) > after_key && is_at_or_before(key, page_end_key) {
                 in_memory_rows.push((*key, *row));
             }
         });
@@ -75,9 +75,9 @@ impl Index {
         // before sorting.
         if in_memory_rows.len() > limit {
             let mut keys: Vec<ShardKey> = in_memory_rows.iter().map(|(key, _)| *key).collect();
-            next_cursor = Some(*keys.select_nth_unstable(limit).1);
-            rows.retain(|key, _| is_at_or_before(key, next_cursor));
-            in_memory_rows.retain(|(key, _)| is_at_or_before(key, next_cursor));
+            page_end_key = Some(*keys.select_nth_unstable(limit).1);
+            rows.retain(|key, _| is_at_or_before(key, page_end_key));
+            in_memory_rows.retain(|(key, _)| is_at_or_before(key, page_end_key));
         }
         for (key, row) in in_memory_rows {
             match row {
@@ -86,7 +86,7 @@ impl Index {
             };
         }
         if rows.len() > limit {
-            next_cursor = rows.keys().nth(limit.saturating_sub(1)).copied();
+            page_end_key = rows.keys().nth(limit.saturating_sub(1)).copied();
         }
         let to_stored_copy = |(key, row): (ShardKey, IndexRow)| StoredCopy {
             key,
@@ -96,7 +96,7 @@ impl Index {
         };
         Ok(CopyPage {
             copies: rows.into_iter().take(limit).map(to_stored_copy).collect(),
-            next: next_cursor,
+            next_cursor: page_end_key,
         })
     }
 }
@@ -122,16 +122,16 @@ mod tests {
             digest: Digest([0; 16]),
         };
         let row = Some(IndexRow {
-            segment: 0,
+            segment_number: 0,
             offset: 0,
             payload_bytes: 64,
             sequence: 1,
         });
         let write_checkpoint = || {
             let frozen_rows = index
-                .freeze(LogPosition::default(), CheckpointMeta::default)
+                .freeze_recent_rows(LogPosition::default(), CheckpointMeta::default)
                 .unwrap();
-            index.write(&frozen_rows).unwrap();
+            index.write_checkpoint(&frozen_rows).unwrap();
         };
         // Add enough rows that listing them takes longer than a checkpoint of one row.
         index.apply_row_changes((1000..15_000).map(|counter| (make_key(counter), row)));

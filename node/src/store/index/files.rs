@@ -12,7 +12,7 @@
 //! Invariant: nothing here panics, whatever the files contain.
 
 use super::FrozenRows;
-use super::format::{CheckpointMarker, SegmentSummary, is_checkpoint_mirrored};
+use super::format::{CheckpointMarker, SegmentSummary, is_marker_mirrored};
 use crate::store::record::ShardKey;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::collections::BTreeMap;
@@ -110,7 +110,7 @@ impl IndexFiles {
         catch_panic(|| operation(self.0.as_ref().ok_or(fjall::Error::Unrecoverable)?))
     }
 
-    pub(super) fn load_checkpoint(&self) -> Result<Option<CheckpointMarker>, fjall::Error> {
+    pub(super) fn load_checkpoint_marker(&self) -> Result<Option<CheckpointMarker>, fjall::Error> {
         Ok(self
             .load_value(CHECKPOINT_MARKER_KEY)?
             .and_then(|value| CheckpointMarker::from_bytes(&value)))
@@ -121,17 +121,17 @@ impl IndexFiles {
     /// Older releases did not copy the checkpoint marker into `rows`. For their checkpoints, this
     /// can detect only that `rows` is completely empty.
     pub(super) fn has_all_checkpointed_rows(&self) -> Result<bool, fjall::Error> {
-        let checkpoint_bytes = self.load_value(CHECKPOINT_MARKER_KEY)?;
-        self.with_database(|db| match checkpoint_bytes {
+        let marker_bytes = self.load_value(CHECKPOINT_MARKER_KEY)?;
+        self.with_database(|db| match marker_bytes {
             None => Ok(db.rows_keyspace.is_empty()?),
             // An undecodable checkpoint was written by a newer release.
-            Some(checkpoint_bytes) if CheckpointMarker::from_bytes(&checkpoint_bytes).is_none() => {
+            Some(marker_bytes) if CheckpointMarker::from_bytes(&marker_bytes).is_none() => {
                 Ok(false)
             }
-            Some(checkpoint_bytes) if is_checkpoint_mirrored(&checkpoint_bytes) => Ok(db
+            Some(marker_bytes) if is_marker_mirrored(&marker_bytes) => Ok(db
                 .rows_keyspace
                 .get(CHECKPOINT_MARKER_KEY)?
-                .is_some_and(|mirrored_checkpoint| *mirrored_checkpoint == *checkpoint_bytes)),
+                .is_some_and(|mirrored_marker| *mirrored_marker == *marker_bytes)),
             Some(_) => Ok(!db.rows_keyspace.is_empty()? || db.count_live_records()? == 0),
         })
     }
@@ -145,14 +145,14 @@ impl IndexFiles {
         })
     }
 
-    /// Returns up to `limit` encoded rows with keys greater than `cursor`.
+    /// Returns up to `limit` encoded rows with keys greater than `after_key`.
     pub(super) fn encoded_rows_after(
         &self,
-        cursor: Option<ShardKey>,
+        after_key: Option<ShardKey>,
         limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
-        let mut start_key = cursor.map_or_else(Vec::new, |key| key.to_bytes().to_vec());
-        if cursor.is_some() {
+        let mut start_key = after_key.map_or_else(Vec::new, |key| key.to_bytes().to_vec());
+        if after_key.is_some() {
             start_key.push(0);
         }
         self.with_database(|db| {
@@ -181,7 +181,7 @@ impl IndexFiles {
         })
     }
 
-    pub(super) fn write(
+    pub(super) fn write_checkpoint(
         &self,
         disk_generation: u64,
         frozen_rows: &FrozenRows,

@@ -22,7 +22,7 @@ const VERSION_WITH_GAP: u8 = 3;
 /// The location of a shard's record on this disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexRow {
-    pub segment: u32,
+    pub segment_number: u32,
     /// Offset of the record in the segment.
     pub offset: u32,
     pub payload_bytes: u32,
@@ -116,7 +116,7 @@ pub(in crate::store) struct CheckpointMeta {
 impl IndexRow {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
         let mut out = vec![FORMAT_VERSION];
-        for number in [self.segment, self.offset, self.payload_bytes] {
+        for number in [self.segment_number, self.offset, self.payload_bytes] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&self.sequence.to_le_bytes());
@@ -124,12 +124,12 @@ impl IndexRow {
     }
 
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut fields = reader_after_version_byte(bytes)?;
+        let mut reader = reader_after_version_byte(bytes)?;
         Some(Self {
-            segment: u32::from_le_bytes(fields.take()?),
-            offset: u32::from_le_bytes(fields.take()?),
-            payload_bytes: u32::from_le_bytes(fields.take()?),
-            sequence: u64::from_le_bytes(fields.take()?),
+            segment_number: u32::from_le_bytes(reader.read_array()?),
+            offset: u32::from_le_bytes(reader.read_array()?),
+            payload_bytes: u32::from_le_bytes(reader.read_array()?),
+            sequence: u64::from_le_bytes(reader.read_array()?),
         })
     }
 }
@@ -141,12 +141,12 @@ fn reader_after_version_byte(bytes: &[u8]) -> Option<FieldReader<'_>> {
 
 /// Length of a checkpoint marker written by an older release. Such a marker is stored only in the
 /// database's `meta` keyspace. Newer markers are mirrored in the `rows` keyspace.
-const LEGACY_CHECKPOINT_BYTES: usize = 29;
+const LEGACY_MARKER_BYTES: usize = 29;
 
 /// Returns whether this encoded checkpoint marker is of the newer kind, which is mirrored in the
 /// `rows` keyspace.
-pub(in crate::store) fn is_checkpoint_mirrored(checkpoint_bytes: &[u8]) -> bool {
-    checkpoint_bytes.len() > LEGACY_CHECKPOINT_BYTES
+pub(in crate::store) fn is_marker_mirrored(marker_bytes: &[u8]) -> bool {
+    marker_bytes.len() > LEGACY_MARKER_BYTES
 }
 
 impl CheckpointMarker {
@@ -190,35 +190,35 @@ impl CheckpointMarker {
 
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
-        let mut fields = FieldReader(body);
-        let disk_generation = u64::from_le_bytes(fields.take()?);
-        let order = u64::from_le_bytes(fields.take()?);
-        let offset = u32::from_le_bytes(fields.take()?);
+        let mut reader = FieldReader(body);
+        let disk_generation = u64::from_le_bytes(reader.read_array()?);
+        let order = u64::from_le_bytes(reader.read_array()?);
+        let offset = u32::from_le_bytes(reader.read_array()?);
         let position = LogPosition {
             order,
             offset,
-            next_sequence: u64::from_le_bytes(fields.take()?),
+            next_sequence: u64::from_le_bytes(reader.read_array()?),
         };
         let (headers_below_order, gap) = match *version {
             FORMAT_VERSION => (None, None),
             VERSION_WITH_HEADERS => {
-                fields.take::<1>()?;
-                (Some(u64::from_le_bytes(fields.take()?)), None)
+                reader.read_array::<1>()?;
+                (Some(u64::from_le_bytes(reader.read_array()?)), None)
             }
             VERSION_WITH_GAP => {
-                fields.take::<1>()?;
+                reader.read_array::<1>()?;
                 let headers_below_order =
-                    Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
+                    Some(u64::from_le_bytes(reader.read_array()?)).filter(|order| *order > 0);
                 let (first_order, last_order) = (
-                    u64::from_le_bytes(fields.take()?),
-                    u64::from_le_bytes(fields.take()?),
+                    u64::from_le_bytes(reader.read_array()?),
+                    u64::from_le_bytes(reader.read_array()?),
                 );
                 (
                     headers_below_order,
                     Some(UnindexedRange {
                         first_order,
                         last_order,
-                        end_offset: u32::from_le_bytes(fields.take()?),
+                        end_offset: u32::from_le_bytes(reader.read_array()?),
                     }),
                 )
             }
@@ -236,15 +236,15 @@ impl CheckpointMarker {
 impl SegmentSummary {
     pub(in crate::store) fn to_bytes(&self) -> Vec<u8> {
         let LiveStats {
-            generation_order: order,
-            record_count: records,
+            generation_order,
+            record_count,
             bytes,
         } = self.live_stats;
         let mut out = match &self.header {
             Some(header) => [&[VERSION_WITH_HEADERS][..], &header.to_bytes()].concat(),
-            None => [&[FORMAT_VERSION][..], &order.to_le_bytes()].concat(),
+            None => [&[FORMAT_VERSION][..], &generation_order.to_le_bytes()].concat(),
         };
-        for number in [records, bytes]
+        for number in [record_count, bytes]
             .iter()
             .chain(&self.generations_referenced_by_tombstones)
         {
@@ -255,18 +255,18 @@ impl SegmentSummary {
 
     pub(in crate::store) fn from_bytes(segment_number: u32, bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
-        let mut fields = FieldReader(body);
-        let (order, header) = match *version {
-            FORMAT_VERSION => (u64::from_le_bytes(fields.take()?), None),
+        let mut reader = FieldReader(body);
+        let (generation_order, header) = match *version {
+            FORMAT_VERSION => (u64::from_le_bytes(reader.read_array()?), None),
             VERSION_WITH_HEADERS => {
-                let header = SegmentHeader::from_bytes(&fields.take::<64>()?)?;
+                let header = SegmentHeader::from_bytes(&reader.read_array::<64>()?)?;
                 (header.order, Some(header))
             }
             _ => return None,
         };
-        let mut next_u64 = || fields.take().map(u64::from_le_bytes);
+        let mut next_u64 = || reader.read_array().map(u64::from_le_bytes);
         let live_stats = LiveStats {
-            generation_order: order,
+            generation_order,
             record_count: next_u64()?,
             bytes: next_u64()?,
         };
@@ -301,14 +301,14 @@ mod tests {
             (None, Some(gap)),
             (Some(10), Some(gap)),
         ] {
-            let checkpoint = CheckpointMarker {
+            let marker = CheckpointMarker {
                 disk_generation: 5,
                 position,
                 headers_below_order,
                 gap,
             };
-            let bytes = checkpoint.to_bytes();
-            assert_eq!(CheckpointMarker::from_bytes(&bytes), Some(checkpoint));
+            let bytes = marker.to_bytes();
+            assert_eq!(CheckpointMarker::from_bytes(&bytes), Some(marker));
             if gap.is_some() {
                 assert!((0..bytes.len()).all(|prefix_len| {
                     CheckpointMarker::from_bytes(&bytes[..prefix_len]).is_none()

@@ -146,9 +146,9 @@ impl Index {
 
     fn open_unchecked(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
         let files = IndexFiles::open(dir)?;
-        let checkpoint = files.load_checkpoint()?;
-        let checkpointed_position = checkpoint.map(|checkpoint| checkpoint.position);
-        let is_incomplete = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
+        let marker = files.load_checkpoint_marker()?;
+        let checkpointed_position = marker.map(|marker| marker.position);
+        let is_incomplete = marker.is_some_and(|marker| marker.gap.is_some());
         let in_memory = RwLock::new(InMemoryState {
             checkpointed_position,
             ..InMemoryState::default()
@@ -191,8 +191,8 @@ impl Index {
         let files = IndexFiles::open(&self.dir)?;
         files.check_readable()?;
         if files
-            .load_checkpoint()?
-            .map(|checkpoint| checkpoint.position)
+            .load_checkpoint_marker()?
+            .map(|marker| marker.position)
             < self.in_memory.read().checkpointed_position
         {
             return Err(fjall::Error::Unrecoverable);
@@ -279,8 +279,8 @@ impl Index {
     fn is_usable_for_disk(&self) -> Result<bool, fjall::Error> {
         let files = self.files()?;
         let is_same_disk = files
-            .load_checkpoint()?
-            .is_none_or(|checkpoint| checkpoint.disk_generation == self.disk_generation);
+            .load_checkpoint_marker()?
+            .is_none_or(|marker| marker.disk_generation == self.disk_generation);
         Ok(is_same_disk && files.has_all_checkpointed_rows()?)
     }
 
@@ -310,13 +310,13 @@ impl Index {
         self.in_memory.read().checkpoint_count
     }
 
-    /// Returns up to `limit` checkpointed rows with keys greater than `cursor`, in key order.
+    /// Returns up to `limit` checkpointed rows with keys greater than `after_key`, in key order.
     pub(super) fn checkpointed_rows(
         &self,
-        cursor: Option<ShardKey>,
+        after_key: Option<ShardKey>,
         limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
-        self.files()?.encoded_rows_after(cursor, limit)
+        self.files()?.encoded_rows_after(after_key, limit)
     }
 
     /// Visits the rows that are not checkpointed yet, frozen ones first.
@@ -346,7 +346,7 @@ impl Index {
 
     /// Freezes the new rows for a checkpoint at `position`. Returns `None` while earlier frozen
     /// rows are still being written.
-    pub(super) fn freeze(
+    pub(super) fn freeze_recent_rows(
         &self,
         position: LogPosition,
         make_meta: impl FnOnce() -> CheckpointMeta,
@@ -366,8 +366,9 @@ impl Index {
 
     /// Writes frozen rows durably. After an error, the rows stay in memory and the files must be
     /// reopened.
-    pub(super) fn write(&self, frozen_rows: &FrozenRows) -> Result<(), fjall::Error> {
-        self.files()?.write(self.disk_generation, frozen_rows)?;
+    pub(super) fn write_checkpoint(&self, frozen_rows: &FrozenRows) -> Result<(), fjall::Error> {
+        self.files()?
+            .write_checkpoint(self.disk_generation, frozen_rows)?;
         let mut in_memory = self.in_memory.write();
         in_memory.frozen_rows = None;
         in_memory.checkpoint_count += 1;
@@ -389,8 +390,10 @@ impl Index {
         self.files()?.save_value(name, value)
     }
 
-    pub(super) fn load_checkpoint(&self) -> Result<Option<format::CheckpointMarker>, fjall::Error> {
-        self.files()?.load_checkpoint()
+    pub(super) fn load_checkpoint_marker(
+        &self,
+    ) -> Result<Option<format::CheckpointMarker>, fjall::Error> {
+        self.files()?.load_checkpoint_marker()
     }
 
     /// Returns the disk space used by the rows.
@@ -414,12 +417,12 @@ impl Index {
 
     /// Records that no stripe references the shard, so it needs no repair.
     ///
-    /// `is_present` says whether its damaged record is still on the disk. If so, the shard stays
+    /// `is_record_present` says whether its damaged record is still on the disk. If so, the shard stays
     /// marked as damaged, so that a later write replaces that record.
-    pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
+    pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_record_present: bool) {
         let mut damaged_shards = self.damaged_shards.lock();
         match damaged_shards.get_mut(key) {
-            Some(is_referenced) if is_present => *is_referenced = false,
+            Some(is_referenced) if is_record_present => *is_referenced = false,
             _ => drop(damaged_shards.remove(key)),
         }
     }
@@ -446,8 +449,8 @@ impl Index {
     /// even for an unmarked shard.
     pub(super) fn take_damage_mark(&self, key: &ShardKey) -> bool {
         let mut damaged_shards = self.damaged_shards.lock();
-        let is_set_complete = damaged_shards.len() < DAMAGED_SHARDS_MAX;
-        damaged_shards.remove(key).is_some() || !is_set_complete
+        let is_below_mark_limit = damaged_shards.len() < DAMAGED_SHARDS_MAX;
+        damaged_shards.remove(key).is_some() || !is_below_mark_limit
     }
 }
 
@@ -501,19 +504,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_gap_changes_index_generation() {
+    fn restarted_rebuild_changes_rebuild_generation() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
         let complete_generation = index.rebuild_generation();
         assert!(index.was_complete_since(complete_generation));
         index.mark_incomplete();
-        let first_gap_generation = index.rebuild_generation();
+        let first_rebuild_generation = index.rebuild_generation();
         index.mark_incomplete();
-        assert!(index.is_incomplete() && index.rebuild_generation() != first_gap_generation);
+        assert!(index.is_incomplete() && index.rebuild_generation() != first_rebuild_generation);
         index
-            .write(
+            .write_checkpoint(
                 &index
-                    .freeze(LogPosition::default(), CheckpointMeta::default)
+                    .freeze_recent_rows(LogPosition::default(), CheckpointMeta::default)
                     .unwrap(),
             )
             .unwrap();

@@ -104,7 +104,7 @@ mod tests {
             let job = ReadJob::Fetch {
                 request: range,
                 skip_verification: false,
-                memory: Vec::new(),
+                buffer: Vec::new(),
                 callback: Box::new(|_| {}),
             };
             lanes.push(job, is_background).is_ok()

@@ -66,9 +66,9 @@ pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
 /// Blocks of a shard, verified unless the fetch set `skip_verification`.
 pub struct FetchedBlocks<M> {
     /// The caller's buffer.
-    pub memory: M,
+    pub buffer: M,
     /// Position of the requested bytes in `memory`.
-    pub range: Range<usize>,
+    pub buffer_range: Range<usize>,
     /// The shard's length and the checksums of its blocks.
     pub checksums: ShardChecksums,
 }
@@ -94,7 +94,7 @@ pub(super) enum ReadJob<M> {
         request: FetchRange,
         /// Whether to skip the block CRCs, because the caller verifies them.
         skip_verification: bool,
-        memory: M,
+        buffer: M,
         callback: FetchCallback<M>,
     },
     Verify(ShardKey, VerifyCallback),
@@ -104,8 +104,8 @@ impl<M> ReadJob<M> {
     pub(super) fn reject(self, error: ShardError) {
         match self {
             Self::Fetch {
-                memory, callback, ..
-            } => callback(Err((memory, error))),
+                buffer, callback, ..
+            } => callback(Err((buffer, error))),
             Self::Verify(_, callback) => callback(Err(error)),
         }
     }
@@ -123,11 +123,11 @@ pub(super) struct Reader<D: Disk, M> {
 struct PendingFetch<F, M> {
     request: FetchRange,
     skip_verification: bool,
-    memory: M,
+    buffer: M,
     callback: FetchCallback<M>,
     row: IndexRow,
     file: Arc<F>,
-    segment_generation: u64,
+    segment_generation_id: u64,
     /// Position of the requested payload bytes in `memory`.
     buffer_range: Range<usize>,
     /// File offset and buffer range of the second read. The first read covers the header block, and
@@ -135,7 +135,7 @@ struct PendingFetch<F, M> {
     /// read covers both.
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
-    result: io::Result<()>,
+    read_result: io::Result<()>,
 }
 
 impl<D: Disk, M: RecordMemory> Reader<D, M> {
@@ -155,13 +155,13 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                     ReadJob::Fetch {
                         request,
                         skip_verification,
-                        memory,
+                        buffer,
                         callback,
-                    } => match self.plan_fetch(request, &memory) {
+                    } => match self.plan_fetch(request, &buffer) {
                         Ok(plan) => {
-                            fetches.push(plan.into_pending(skip_verification, memory, callback));
+                            fetches.push(plan.into_pending(skip_verification, buffer, callback));
                         }
-                        Err(error) => callback(Err((memory, error))),
+                        Err(error) => callback(Err((buffer, error))),
                     },
                     ReadJob::Verify(_, callback)
                         if pending_verifications.len() >= PENDING_VERIFICATIONS_MAX =>
@@ -182,7 +182,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             if let Some((key, callback)) = pending_verifications.pop_front() {
                 let verify_buffer =
                     verify_buffer.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
-                callback(self.verify_copy(&key, verify_buffer));
+                callback(self.verify_shard(&key, verify_buffer));
             }
         }
     }
@@ -196,12 +196,12 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 
     /// Locates the copy and plans the reads.
-    fn plan_fetch(&self, request: FetchRange, memory: &M) -> Result<ReadPlan<D::File>, ShardError> {
+    fn plan_fetch(&self, request: FetchRange, buffer: &M) -> Result<ReadPlan<D::File>, ShardError> {
         let row = self.shared.locate(&request.key)?;
-        let (file, segment_generation) = self.open_segment(row.segment)?;
-        let plan =
-            ReadPlan::new(request, row, file, segment_generation).ok_or(ShardError::Malformed)?;
-        if plan.memory_bytes() > memory.len() {
+        let (file, segment_generation_id) = self.open_segment(row.segment_number)?;
+        let plan = ReadPlan::new(request, row, file, segment_generation_id)
+            .ok_or(ShardError::Malformed)?;
+        if plan.required_buffer_bytes() > buffer.len() {
             return Err(ShardError::Malformed);
         }
         Ok(plan)
@@ -222,7 +222,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         for fetch in fetches.iter_mut() {
             let offset = u64::from(fetch.row.offset);
             let (first_read_buffer, rest) = fetch
-                .memory
+                .buffer
                 .split_at_mut_checked(fetch.first_read_bytes)
                 .unwrap_or_default();
             reads.push(Read {
@@ -245,7 +245,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             return;
         }
         let io_timers = &self.shared.health.timers;
-        io_timers.reads.time(|| self.engine.read(&mut reads));
+        io_timers.reads.measure(|| self.engine.read(&mut reads));
         let mut results = reads
             .into_iter()
             .map(|read| io_timers.count_if_error(read.result))
@@ -253,7 +253,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             .into_iter();
         for fetch in fetches {
             let read_count = if fetch.second_read.is_some() { 2 } else { 1 };
-            fetch.result = results
+            fetch.read_result = results
                 .by_ref()
                 .take(read_count)
                 .fold(Ok(()), io::Result::and);
@@ -263,8 +263,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn finish_fetch(&mut self, fetch: PendingFetch<D::File, M>) {
         match self.verify_fetch(&fetch) {
             Ok(checksums) => (fetch.callback)(Ok(FetchedBlocks {
-                memory: fetch.memory,
-                range: fetch.buffer_range,
+                buffer: fetch.buffer,
+                buffer_range: fetch.buffer_range,
                 checksums,
             })),
             // Mark the copy as damaged only if it was not moved or deleted between the lookup and
@@ -280,15 +280,15 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                     );
                     self.shared.index.mark_damaged(fetch.request.key);
                 }
-                (fetch.callback)(Err((fetch.memory, error)));
+                (fetch.callback)(Err((fetch.buffer, error)));
             }
-            Err(_) => match self.plan_fetch(fetch.request, &fetch.memory) {
+            Err(_) => match self.plan_fetch(fetch.request, &fetch.buffer) {
                 Ok(plan) => {
                     let mut retry_batch =
                         [
                             plan.into_pending(
                                 fetch.skip_verification,
-                                fetch.memory,
+                                fetch.buffer,
                                 fetch.callback,
                             ),
                         ];
@@ -297,15 +297,15 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                     match self.verify_fetch(&retried_fetch) {
                         Ok(checksums) => {
                             (retried_fetch.callback)(Ok(FetchedBlocks {
-                                memory: retried_fetch.memory,
-                                range: retried_fetch.buffer_range,
+                                buffer: retried_fetch.buffer,
+                                buffer_range: retried_fetch.buffer_range,
                                 checksums,
                             }));
                         }
-                        Err(error) => (retried_fetch.callback)(Err((retried_fetch.memory, error))),
+                        Err(error) => (retried_fetch.callback)(Err((retried_fetch.buffer, error))),
                     }
                 }
-                Err(error) => (fetch.callback)(Err((fetch.memory, error))),
+                Err(error) => (fetch.callback)(Err((fetch.buffer, error))),
             },
         }
     }
@@ -313,18 +313,21 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     /// Verifies the data read for a fetch, and returns the shard's checksums.
     fn verify_fetch(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardChecksums, ShardError> {
         let PendingFetch {
-            memory,
+            buffer,
             request,
             row,
-            segment_generation: generation,
-            buffer_range: range,
+            segment_generation_id,
+            buffer_range,
             ..
         } = fetch;
-        map_read_error(&fetch.result)?;
-        let checksums = check_header(memory, request, row, *generation, self.disk_id)?;
+        map_read_error(&fetch.read_result)?;
+        let checksums = check_header(buffer, request, row, *segment_generation_id, self.disk_id)?;
         if !fetch.skip_verification || self.shared.index.is_marked_damaged(&request.key) {
-            check_blocks(memory, request, range, &checksums)?;
-        } else if !self.shared.is_current_generation(row.segment, *generation) {
+            check_blocks(buffer, request, buffer_range, &checksums)?;
+        } else if !self
+            .shared
+            .is_current_generation(row.segment_number, *segment_generation_id)
+        {
             // The segment file was reused during the read, so the data after the header may belong
             // to other records.
             return Err(ShardError::Damaged);
@@ -334,14 +337,14 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     /// Reads and verifies a whole record. Retries once if compaction or a rewrite moved the record
     /// during the read.
-    fn verify_copy(
+    fn verify_shard(
         &mut self,
         key: &ShardKey,
         verify_buffer: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
-        let location_before_read = self.shared.locate(key);
+        let lookup_before_read = self.shared.locate(key);
         match self.verify_at_current_location(key, verify_buffer) {
-            Err(_) if self.shared.locate(key) != location_before_read => {
+            Err(_) if self.shared.locate(key) != lookup_before_read => {
                 self.verify_at_current_location(key, verify_buffer)
             }
             result => result,
@@ -358,11 +361,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOutOfService);
         }
-        let location = self.shared.locate(key);
-        let mut result = self.read_and_verify_record(key, location, verify_buffer);
+        let lookup_result = self.shared.locate(key);
+        let mut result = self.read_and_verify_record(key, lookup_result, verify_buffer);
         for _ in 1..READ_ATTEMPTS_MAX {
             if result == Err(ShardError::DiskIo) {
-                result = self.read_and_verify_record(key, location, verify_buffer);
+                result = self.read_and_verify_record(key, lookup_result, verify_buffer);
             }
         }
         match result {
@@ -372,10 +375,10 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 self.shared.index.take_damage_mark(key);
             }
             Err(error @ (ShardError::Damaged | ShardError::DiskIo))
-                if self.shared.locate(key) == location =>
+                if self.shared.locate(key) == lookup_result =>
             {
                 self.shared.index.mark_damaged(*key);
-                if let (Ok(row), ShardError::DiskIo) = (location, error)
+                if let (Ok(row), ShardError::DiskIo) = (lookup_result, error)
                     && self.read_failures.record_failure(&row, Instant::now())
                 {
                     self.shared
@@ -391,31 +394,31 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn read_and_verify_record(
         &mut self,
         key: &ShardKey,
-        location: Result<IndexRow, ShardError>,
+        lookup_result: Result<IndexRow, ShardError>,
         verify_buffer: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
-        let row = location?;
-        let (file, segment_generation) = self.open_segment(row.segment)?;
+        let row = lookup_result?;
+        let (file, segment_generation_id) = self.open_segment(row.segment_number)?;
         let request = FetchRange {
             key: *key,
             offset: 0,
             bytes: row.payload_bytes,
         };
         let plan =
-            ReadPlan::new(request, row, file, segment_generation).ok_or(ShardError::Damaged)?;
-        let buffer = verify_buffer
+            ReadPlan::new(request, row, file, segment_generation_id).ok_or(ShardError::Damaged)?;
+        let record_buffer = verify_buffer
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
         let (io_timers, engine) = (&self.shared.health.timers, &mut self.engine);
-        let result = io_timers.reads.time(|| {
-            crate::disk::read_one_range(engine, &plan.file, u64::from(row.offset), buffer)
+        let result = io_timers.reads.measure(|| {
+            crate::disk::read_one_range(engine, &plan.file, u64::from(row.offset), record_buffer)
         });
         map_read_error(&io_timers.count_if_error(result))?;
         let checksums = check_header(
             verify_buffer,
             &plan.request,
             &plan.row,
-            plan.segment_generation,
+            plan.segment_generation_id,
             self.disk_id,
         )?;
         check_blocks(verify_buffer, &plan.request, &plan.buffer_range, &checksums)
@@ -428,7 +431,7 @@ struct ReadPlan<F> {
     request: FetchRange,
     row: IndexRow,
     file: Arc<F>,
-    segment_generation: u64,
+    segment_generation_id: u64,
     buffer_range: Range<usize>,
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
@@ -441,7 +444,7 @@ impl<F> ReadPlan<F> {
         request: FetchRange,
         row: IndexRow,
         file: Arc<F>,
-        segment_generation: u64,
+        segment_generation_id: u64,
     ) -> Option<Self> {
         let (offset, bytes, payload_bytes) = (
             request.offset as usize,
@@ -469,7 +472,7 @@ impl<F> ReadPlan<F> {
                 request,
                 row,
                 file,
-                segment_generation,
+                segment_generation_id,
                 buffer_range,
                 second_read,
                 first_read_bytes,
@@ -484,14 +487,14 @@ impl<F> ReadPlan<F> {
             request,
             row,
             file,
-            segment_generation,
+            segment_generation_id,
             buffer_range: buffer_offset..buffer_offset + bytes,
             second_read,
             first_read_bytes: BLOCK_BYTES,
         })
     }
 
-    fn memory_bytes(&self) -> usize {
+    fn required_buffer_bytes(&self) -> usize {
         self.second_read
             .as_ref()
             .map_or(self.first_read_bytes, |(_, range)| range.end)
@@ -500,31 +503,31 @@ impl<F> ReadPlan<F> {
     fn into_pending<M>(
         self,
         skip_verification: bool,
-        memory: M,
+        buffer: M,
         callback: FetchCallback<M>,
     ) -> PendingFetch<F, M> {
         let Self {
             request,
             row,
             file,
-            segment_generation: generation,
-            buffer_range: range,
+            segment_generation_id,
+            buffer_range,
             second_read,
             first_read_bytes,
         } = self;
-        let result = Ok(());
+        let read_result = Ok(());
         PendingFetch {
             request,
             skip_verification,
-            memory,
+            buffer,
             callback,
             row,
             file,
-            segment_generation: generation,
-            buffer_range: range,
+            segment_generation_id,
+            buffer_range,
             second_read,
             first_read_bytes,
-            result,
+            read_result,
         }
     }
 }
@@ -543,16 +546,16 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
 /// Checks that the record's stamp, header and checksum table all belong to the expected copy, and
 /// returns the checksums.
 fn check_header(
-    memory: &[u8],
+    buffer: &[u8],
     request: &FetchRange,
     row: &IndexRow,
-    segment_generation: u64,
+    segment_generation_id: u64,
     disk_id: DiskId,
 ) -> Result<ShardChecksums, ShardError> {
     let damaged_error = ShardError::Damaged;
-    let stamp = RecordStamp::read(memory, crc64).map_err(|_| damaged_error)?;
-    let header = ShardHeader::read(memory, crc64).map_err(|_| damaged_error)?;
-    let is_expected = stamp.segment_generation == segment_generation
+    let stamp = RecordStamp::read(buffer, crc64).map_err(|_| damaged_error)?;
+    let header = ShardHeader::read(buffer, crc64).map_err(|_| damaged_error)?;
+    let is_expected = stamp.segment_generation == segment_generation_id
         && stamp.sequence_number == row.sequence
         && ShardKey::from(&header) == request.key
         && header.payload_bytes == row.payload_bytes
@@ -560,7 +563,7 @@ fn check_header(
     if !is_expected {
         return Err(damaged_error);
     }
-    let block_sums = header.read_block_crcs(memory).map_err(|_| damaged_error)?;
+    let block_sums = header.read_block_crcs(buffer).map_err(|_| damaged_error)?;
     Ok(ShardChecksums {
         payload_bytes: header.payload_bytes,
         block_sums,
@@ -569,16 +572,16 @@ fn check_header(
 
 /// Verifies the CRCs of the blocks that were read.
 fn check_blocks(
-    memory: &[u8],
+    buffer: &[u8],
     request: &FetchRange,
     buffer_range: &Range<usize>,
     checksums: &ShardChecksums,
 ) -> Result<(), ShardError> {
-    let blocks = memory
+    let data = buffer
         .get(buffer_range.clone())
         .ok_or(ShardError::Damaged)?;
     let first_block_index = request.offset as usize / CRC_BLOCK_BYTES;
-    let is_intact = verify_blocks(blocks, first_block_index, &checksums.block_sums).is_ok();
+    let is_intact = verify_blocks(data, first_block_index, &checksums.block_sums).is_ok();
     if is_intact || is_planted(Bug::DigestIgnored) {
         Ok(())
     } else {

@@ -24,12 +24,10 @@ impl ReadFailures {
         self.0.retain(|(.., detected_at)| {
             now.saturating_duration_since(*detected_at) < FAILURE_WINDOW
         });
-        if self
-            .0
-            .iter()
-            .all(|(segment, offset, _)| (*segment, *offset) != (row.segment, row.offset))
-        {
-            self.0.push((row.segment, row.offset, now));
+        if self.0.iter().all(|(segment_number, offset, _)| {
+            (*segment_number, *offset) != (row.segment_number, row.offset)
+        }) {
+            self.0.push((row.segment_number, row.offset, now));
         }
         self.0.len() > UNREADABLE_COPIES_MAX
     }
@@ -43,7 +41,7 @@ mod tests {
     fn only_distinct_failures_within_a_day_fail_the_disk() {
         let (started_at, hour) = (Instant::now(), Duration::from_secs(3600));
         let row_at = |offset| IndexRow {
-            segment: 1,
+            segment_number: 1,
             offset,
             payload_bytes: 1,
             sequence: 1,

@@ -4,7 +4,7 @@
 //! Invariant: a segment in the gap is not recycled until a checkpoint records that it is indexed.
 //! Until then its live records are not counted, so it looks empty even if it is not.
 
-use super::{Segment, State};
+use super::{Segment, SpaceState};
 use crate::store::index::UnindexedRange;
 use crate::store::segment::SegmentHeader;
 use tenfour_types::limits::SHARD_BYTES_MIN;
@@ -13,7 +13,7 @@ use tenfour_types::record::record_bytes;
 /// Disk space per index row.
 const INDEX_ROW_BYTES: u64 = 64;
 
-impl<F> State<F> {
+impl<F> SpaceState<F> {
     /// Returns whether the segment with this `order` is unindexed, or would be after a crash.
     pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
         [self.gap, self.checkpointed_gap]
@@ -39,7 +39,7 @@ impl<F> State<F> {
     pub(in crate::store) fn mark_all_unindexed(&mut self) {
         self.gap = match &self.active_head {
             Some(_) => {
-                let log_end = self.position();
+                let log_end = self.log_end_position();
                 Some(UnindexedRange {
                     first_order: 0,
                     last_order: log_end.order,
@@ -75,11 +75,11 @@ impl<F> State<F> {
     ) -> Option<(UnindexedRange, Vec<SegmentHeader>)> {
         let gap = self.gap?;
         let headers = self.segments.values().map(|segment| segment.header);
-        let mut unindexed_segments: Vec<SegmentHeader> = headers
+        let mut unindexed_headers: Vec<SegmentHeader> = headers
             .filter(|header| gap.contains(header.order))
             .collect();
-        unindexed_segments.sort_unstable_by_key(|header| header.order);
-        Some((gap, unindexed_segments))
+        unindexed_headers.sort_unstable_by_key(|header| header.order);
+        Some((gap, unindexed_headers))
     }
 }
 
@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn unindexed_segment_is_never_recycled() {
-        let mut state = State::<()>::new(BTreeMap::new(), 0);
-        for number in 0..6 {
-            let order = u64::from(number) + 1;
+        let mut state = SpaceState::<()>::new(BTreeMap::new(), 0);
+        for segment_number in 0..6 {
+            let order = u64::from(segment_number) + 1;
             let (min_sequence, disk_generation, segment_bytes) = (0, 0, 8 << 20);
             state.start_generation(SegmentHeader {
                 generation_id: order,
@@ -104,7 +104,7 @@ mod tests {
                 min_sequence,
                 disk_generation,
                 segment_bytes,
-                number,
+                number: segment_number,
             });
         }
         let (end_offset, limit_offset) = (FIRST_RECORD_OFFSET + 4096, 8 << 20);
@@ -119,7 +119,7 @@ mod tests {
         state.checkpointed_order = 5;
         assert_eq!(state.recyclable_segments(), [0, 1, 2, 3, 5]);
         let live_row = IndexRow {
-            segment: 1,
+            segment_number: 1,
             offset: FIRST_RECORD_OFFSET,
             payload_bytes: 64,
             sequence: 1,

@@ -16,7 +16,7 @@ mod spare;
 mod state;
 mod victims;
 
-pub(super) use state::{Segment, State, WriteHead};
+pub(super) use state::{Segment, SpaceState, WriteHead};
 
 use crate::config::COMPACTION_BYTES_PER_SECOND_DEFAULT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 pub(super) struct SpaceAccounting<F> {
-    state: Mutex<State<F>>,
+    state: Mutex<SpaceState<F>>,
     /// Signalled when the maintenance thread has work.
     pub(super) maintenance_wakeup: Condvar,
     /// Signalled when space is ready, or is known to have run out.
@@ -55,7 +55,7 @@ pub(super) enum AllocationPurpose {
     MovedTombstone,
 }
 
-pub(super) enum Allocation<F> {
+pub(super) enum AllocationOutcome<F> {
     Allocated {
         segment_number: u32,
         generation_id: u64,
@@ -72,7 +72,7 @@ pub(super) enum Allocation<F> {
 }
 
 impl<F> SpaceAccounting<F> {
-    pub(super) fn new(segment_bytes: u32, capacity_bytes: u64, state: State<F>) -> Self {
+    pub(super) fn new(segment_bytes: u32, capacity_bytes: u64, state: SpaceState<F>) -> Self {
         let space = Self {
             state: Mutex::new(state),
             maintenance_wakeup: Condvar::new(),
@@ -97,33 +97,37 @@ impl<F> SpaceAccounting<F> {
         self.capacity_bytes / u64::from(self.segment_bytes)
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State<F>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, SpaceState<F>> {
         self.state.lock()
     }
 
     /// Allocates space for one record at the end of the log.
-    pub(super) fn allocate(&self, record_bytes: u32, purpose: AllocationPurpose) -> Allocation<F> {
+    pub(super) fn allocate(
+        &self,
+        record_bytes: u32,
+        purpose: AllocationPurpose,
+    ) -> AllocationOutcome<F> {
         let mut state = self.lock();
         match state.append_location(record_bytes, purpose, self.segments_to_leave_free(purpose)) {
             AppendLocation::ActiveSegment => {}
-            AppendLocation::NextSegment => return Allocation::NextSegment,
-            AppendLocation::Full => return Allocation::Full,
+            AppendLocation::NextSegment => return AllocationOutcome::NextSegment,
+            AppendLocation::Full => return AllocationOutcome::Full,
             append_location @ (AppendLocation::NotReady | AppendLocation::SpareSegment) => {
                 state.needs_spare_segment |=
                     matches!(append_location, AppendLocation::SpareSegment);
                 self.maintenance_wakeup.notify_one();
-                return Allocation::Pending;
+                return AllocationOutcome::Pending;
             }
         }
         state.update_mean_record_size(record_bytes);
         let needs_maintenance = state.needs_maintenance(record_bytes);
-        let State {
+        let SpaceState {
             active_head,
             segments,
             ..
         } = &mut *state;
         let Some(head) = active_head else {
-            return Allocation::Pending;
+            return AllocationOutcome::Pending;
         };
         let (segment_number, offset, file) =
             (head.segment_number, head.end_offset, Arc::clone(&head.file));
@@ -134,7 +138,7 @@ impl<F> SpaceAccounting<F> {
         let generation_id = segments
             .get(&segment_number)
             .map_or(0, |segment| segment.header.generation_id);
-        Allocation::Allocated {
+        AllocationOutcome::Allocated {
             segment_number,
             generation_id,
             offset,

@@ -4,7 +4,7 @@
 //! Invariant: one whole segment always remains for compaction to move records into, however much
 //! space shards and tombstones have used.
 
-use super::{AllocationPurpose, SpaceAccounting, State};
+use super::{AllocationPurpose, SpaceAccounting, SpaceState};
 
 /// A small disk reserves one spare segment for every this many segments. The reserve is capped by
 /// the formula for `LARGE_DISK_SPARE_DIVISOR`.
@@ -49,7 +49,7 @@ impl<F> SpaceAccounting<F> {
     }
 }
 
-impl<F> State<F> {
+impl<F> SpaceState<F> {
     /// Returns the number of free segments. These are the recyclable segments, plus the new files
     /// that fit on the disk.
     pub(in crate::store) fn count_free_segments(&self, space: &SpaceAccounting<F>) -> u64 {
@@ -64,11 +64,11 @@ impl<F> State<F> {
     ) -> u64 {
         let is_truncated = |number: &&u32| self.truncated_segments.contains(number);
         let truncated_count = recyclable_segments.iter().filter(is_truncated).count() as u64;
-        let creatable_segment_count = space
+        let new_segments_max = space
             .segments_max()
             .saturating_sub(self.segments.len() as u64);
         recyclable_segments.len() as u64 - truncated_count
-            + (creatable_segment_count + truncated_count).min(self.creatable_segment_count)
+            + (new_segments_max + truncated_count).min(self.creatable_segment_count)
     }
 
     /// Raises `free_segment_count` if more segments have become free.

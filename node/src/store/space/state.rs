@@ -41,7 +41,7 @@ const ALLOCATE_AHEAD_BYTES: u32 = 8 << 20;
 /// Maximum number of cached segment files. The least recently opened is evicted first.
 const OPEN_FILES_MAX: usize = 64;
 
-pub(in crate::store) struct State<F> {
+pub(in crate::store) struct SpaceState<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
     /// The `generation_id` of every existing segment, whether or not it holds live records.
     pub(in crate::store) current_generation_ids: HashSet<u64>,
@@ -110,7 +110,7 @@ pub(in crate::store) struct Segment {
     pub(in crate::store) header: SegmentHeader,
     pub(in crate::store) live_stats: LiveStats,
     /// Generation ids of the segments that hold the records deleted by this segment's tombstones.
-    pub(in crate::store) tombstoned_generations: HashSet<u64>,
+    pub(in crate::store) tombstoned_generation_ids: HashSet<u64>,
 }
 
 impl Segment {
@@ -122,7 +122,7 @@ impl Segment {
         Self {
             header,
             live_stats,
-            tombstoned_generations: HashSet::new(),
+            tombstoned_generation_ids: HashSet::new(),
         }
     }
 }
@@ -170,7 +170,7 @@ pub(super) enum AppendLocation {
     Full,
 }
 
-impl<F> State<F> {
+impl<F> SpaceState<F> {
     pub(in crate::store) fn new(segments: BTreeMap<u32, Segment>, next_sequence: u64) -> Self {
         let next_order = segments
             .values()
@@ -338,7 +338,7 @@ impl<F> State<F> {
 
     /// Whether some segment without live records needs only a checkpoint before it can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
-        let active_segment_order = self.position().order;
+        let active_segment_order = self.log_end_position().order;
         let needs_checkpoint = |segment: &Segment| {
             let order = segment.header.order;
             (self.checkpointed_order..active_segment_order).contains(&order)
@@ -395,19 +395,19 @@ impl<F> State<F> {
         generation_ids: impl Iterator<Item = u64>,
     ) {
         if let Some(segment) = self.segments.get_mut(&segment_number) {
-            segment.tombstoned_generations.extend(generation_ids);
+            segment.tombstoned_generation_ids.extend(generation_ids);
             self.dirty_segments.insert(segment_number);
         }
     }
 
-    /// Clears a segment's `tombstoned_generations`, after its tombstones have been rewritten
+    /// Clears a segment's `tombstoned_generation_ids`, after its tombstones have been rewritten
     /// elsewhere. Does nothing if the segment has been recycled since `header` was read.
     pub(in crate::store) fn clear_tombstone_refs(&mut self, header: &SegmentHeader) {
         let segment = self.segments.get_mut(&header.number);
         if let Some(segment) =
             segment.filter(|segment| segment.header.generation_id == header.generation_id)
         {
-            segment.tombstoned_generations.clear();
+            segment.tombstoned_generation_ids.clear();
             self.dirty_segments.insert(header.number);
         }
     }
@@ -417,8 +417,8 @@ impl<F> State<F> {
             self.open_file_eviction_queue.push_back(segment_number);
         }
         while self.open_file_eviction_queue.len() > OPEN_FILES_MAX {
-            if let Some(oldest_number) = self.open_file_eviction_queue.pop_front() {
-                self.open_files.remove(&oldest_number);
+            if let Some(oldest_segment_number) = self.open_file_eviction_queue.pop_front() {
+                self.open_files.remove(&oldest_segment_number);
             }
         }
     }
@@ -427,10 +427,10 @@ impl<F> State<F> {
     /// earlier generation of its segment. An old index may still have such rows.
     pub(in crate::store) fn update_live_stats(&mut self, row: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(row.payload_bytes as usize) as u64;
-        let segment = self.segments.get_mut(&row.segment);
+        let segment = self.segments.get_mut(&row.segment_number);
         if let Some(segment) = segment.filter(|segment| row.sequence >= segment.header.min_sequence)
         {
-            self.dirty_segments.insert(row.segment);
+            self.dirty_segments.insert(row.segment_number);
             let live_stats = &mut segment.live_stats;
             if is_added {
                 live_stats.record_count += 1;
@@ -439,7 +439,7 @@ impl<F> State<F> {
                     self.live_records_and_bytes.0 + 1,
                     self.live_records_and_bytes.1 + record_bytes,
                 );
-                self.dead_segments.remove(&row.segment);
+                self.dead_segments.remove(&row.segment_number);
             } else {
                 let (removed_records, removed_bytes) = (
                     live_stats.record_count.min(1),
@@ -452,7 +452,7 @@ impl<F> State<F> {
                     self.live_records_and_bytes.1 - removed_bytes,
                 );
                 if live_stats.record_count == 0 {
-                    self.dead_segments.insert(row.segment);
+                    self.dead_segments.insert(row.segment_number);
                     self.clear_full_flags();
                 }
             }
@@ -477,7 +477,7 @@ impl<F> State<F> {
                 .includes_headers_in_checkpoints
                 .then_some(segment.header),
             generations_referenced_by_tombstones: segment
-                .tombstoned_generations
+                .tombstoned_generation_ids
                 .intersection(&self.current_generation_ids)
                 .copied()
                 .collect(),
@@ -495,7 +495,7 @@ impl<F> State<F> {
         }
     }
 
-    pub(in crate::store) fn position(&self) -> LogPosition {
+    pub(in crate::store) fn log_end_position(&self) -> LogPosition {
         let head = self.active_head.as_ref();
         let order = head
             .and_then(|head| self.segments.get(&head.segment_number))
@@ -520,16 +520,19 @@ impl<F> State<F> {
     /// - precedes the checkpoint, or was prepared before the last restart and never used, and
     /// - is indexed. An unindexed segment only appears to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
-        let active_segment_order = self.position().order;
+        let active_segment_order = self.log_end_position().order;
         let is_recyclable = |segment: &Segment| {
             !self.is_active_or_next(segment.header.number)
                 && !self.is_unindexed(segment.header.order)
                 && (segment.header.order < self.checkpointed_order
                     || segment.header.order > active_segment_order)
-                && segment.tombstoned_generations.iter().all(|generation| {
-                    *generation == segment.header.generation_id
-                        || !self.current_generation_ids.contains(generation)
-                })
+                && segment
+                    .tombstoned_generation_ids
+                    .iter()
+                    .all(|generation_id| {
+                        *generation_id == segment.header.generation_id
+                            || !self.current_generation_ids.contains(generation_id)
+                    })
         };
         self.dead_segments
             .iter()
@@ -545,17 +548,17 @@ mod tests {
 
     #[test]
     fn totals_equal_sum_of_segments() {
-        let mut state = State::<()>::new(BTreeMap::new(), 0);
-        let make_header = |number, generation| SegmentHeader {
-            generation_id: generation,
-            order: generation,
+        let mut state = SpaceState::<()>::new(BTreeMap::new(), 0);
+        let make_header = |number, order| SegmentHeader {
+            generation_id: order,
+            order,
             min_sequence: 0,
             disk_generation: 0,
             segment_bytes: 8 << 20,
             number,
         };
-        let make_row = |segment, payload_bytes| IndexRow {
-            segment,
+        let make_row = |segment_number, payload_bytes| IndexRow {
+            segment_number,
             offset: FIRST_RECORD_OFFSET,
             payload_bytes,
             sequence: 1,
@@ -573,7 +576,7 @@ mod tests {
         assert_eq!(
             (
                 state.live_records_and_bytes,
-                State::<()>::new(state.segments.clone(), 0).live_records_and_bytes
+                SpaceState::<()>::new(state.segments.clone(), 0).live_records_and_bytes
             ),
             ((2, live_bytes), (2, live_bytes))
         );
@@ -595,11 +598,11 @@ mod tests {
             segment_bytes: 8 << 20,
             number,
         };
-        let mut state = State::<()>::new(BTreeMap::new(), 0);
+        let mut state = SpaceState::<()>::new(BTreeMap::new(), 0);
         for number in 0..1000 {
             state.start_generation(make_header(number, u64::from(number) + 1));
         }
-        let take_summarised_segments = |state: &mut State<()>| -> Vec<u32> {
+        let take_summarised_segments = |state: &mut SpaceState<()>| -> Vec<u32> {
             state
                 .take_checkpoint_meta()
                 .segment_summaries
@@ -615,7 +618,7 @@ mod tests {
             (1000, vec![])
         );
         let row = IndexRow {
-            segment: 5,
+            segment_number: 5,
             offset: FIRST_RECORD_OFFSET,
             payload_bytes: 64,
             sequence: 1,
@@ -629,17 +632,17 @@ mod tests {
         assert_eq!(take_summarised_segments(&mut state), [5, 7]);
         state.include_headers_in_checkpoints();
         let CheckpointMeta {
-            segment_summaries: segments,
+            segment_summaries,
             headers_below_order,
             ..
         } = state.take_checkpoint_meta();
         assert_eq!(
-            (segments.len(), headers_below_order),
+            (segment_summaries.len(), headers_below_order),
             (1000, Some(1002)),
             "the first checkpoint with headers must include every segment"
         );
         assert!(
-            segments
+            segment_summaries
                 .iter()
                 .all(|summary| summary.header
                     == Some(state.segments[&summary.segment_number].header))
@@ -649,7 +652,7 @@ mod tests {
     #[test]
     fn next_segment_is_requested_before_writes_block_at_any_segment_size() {
         for limit_offset in [1 << 20, 64 << 20, 512 << 20, 1 << 30] {
-            let mut state = State::<()>::new(BTreeMap::new(), 0);
+            let mut state = SpaceState::<()>::new(BTreeMap::new(), 0);
             for end_offset in (FIRST_RECORD_OFFSET..limit_offset).step_by(64 << 10) {
                 let head = WriteHead {
                     segment_number: 0,

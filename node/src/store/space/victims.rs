@@ -5,7 +5,7 @@
 //! when the next record does not fit. The invariant therefore holds for any record size.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
-use super::{Segment, SpaceAccounting, State};
+use super::{Segment, SpaceAccounting, SpaceState};
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::LiveStats;
 use crate::store::record::TOMBSTONES_PER_RECORD_MAX;
@@ -34,13 +34,13 @@ impl<F> SpaceAccounting<F> {
 
     /// Caches the number of bytes that are not part of a live record (dead bytes), so that it can
     /// be read without the lock.
-    pub(in crate::store) fn publish_dead_bytes(&self, state: &State<F>) {
+    pub(in crate::store) fn publish_dead_bytes(&self, state: &SpaceState<F>) {
         self.dead_bytes
             .store(state.dead_bytes(self), Ordering::Relaxed);
     }
 }
 
-impl<F> State<F> {
+impl<F> SpaceState<F> {
     pub(in crate::store) fn is_nearly_full(&self, space: &SpaceAccounting<F>) -> bool {
         self.count_free_segments(space) <= space.spare_segment_count() + space.segments_max() / 16
     }
@@ -65,10 +65,10 @@ impl<F> State<F> {
             let Segment {
                 header,
                 live_stats,
-                tombstoned_generations,
+                tombstoned_generation_ids,
             } = segment;
             live_stats.bytes <= live_bytes_max
-                && (live_stats.record_count > 0 || !tombstoned_generations.is_empty())
+                && (live_stats.record_count > 0 || !tombstoned_generation_ids.is_empty())
                 && is_eligible(header.generation_id, live_stats.record_count)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
@@ -103,7 +103,7 @@ impl<F> State<F> {
     /// Returns the segments that are no longer written to and cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
         let (active_segment_order, recyclable_segments) =
-            (self.position().order, self.recyclable_segments());
+            (self.log_end_position().order, self.recyclable_segments());
         self.segments
             .values()
             .filter(move |Segment { header, .. }| {
@@ -127,7 +127,7 @@ fn longest_record_upper_bound(live_stats: LiveStats) -> u64 {
 #[cfg(test)]
 mod tests {
     use crate::disk::{Disk, FaultyDisk};
-    use crate::store::open::{RecoveredState, recover};
+    use crate::store::open::{RecoveredState, recover_disk};
     use crate::store::progress::ScanProgress;
     use crate::store::shared::{DiskHealth, SharedDiskState};
     use crate::store::view::ErasedDiskState;
@@ -146,11 +146,11 @@ mod tests {
             cluster,
             disk_id,
             node,
-            generation: 1,
+            disk_generation: 1,
             segment_bytes: 1 << 20,
         };
         let superblock_file = superblock::create(&disk, superblock).unwrap();
-        let RecoveredState { index, space, .. } = recover(
+        let RecoveredState { index, space, .. } = recover_disk(
             &disk,
             &superblock,
             4 << 20,

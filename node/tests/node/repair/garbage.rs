@@ -31,7 +31,7 @@ impl TestCluster {
             let node_id = self.metadata.map().node_of(status.disk).unwrap();
             let disk_store = self.nodes[&node_id.0].node.disk(status.disk).unwrap();
             let page = disk_store.list_copies(None, 1 << 20).unwrap();
-            assert_eq!(page.next, None);
+            assert_eq!(page.next_cursor, None);
             stored_copies.extend(page.copies.into_iter().map(|copy| (status.disk, copy.key)));
         }
         stored_copies
@@ -65,7 +65,7 @@ impl TestCluster {
     }
 
     /// Waits until at most `max_stripes` rows remain in the stripe table.
-    async fn wait_for_stripe_count(&self, max_stripes: usize) {
+    async fn wait_for_stripe_removal(&self, max_stripes: usize) {
         let started_at = Instant::now();
         while self.stripe_rows().await.len() > max_stripes {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
@@ -93,9 +93,10 @@ impl TestCluster {
                 .flat_map(|placement_group| &placement_group.slots)
                 .all(|slot| slot.sources.is_empty());
             let lost_copies: Vec<_> = referenced_copies.difference(&stored_copies).collect();
-            let is_stable = no_slot_is_moving && self.metadata.map().epoch == initial_map.epoch;
+            let is_placement_stable =
+                no_slot_is_moving && self.metadata.map().epoch == initial_map.epoch;
             assert!(
-                lost_copies.is_empty() || !is_stable,
+                lost_copies.is_empty() || !is_placement_stable,
                 "referenced copies are missing: {lost_copies:?}"
             );
             assert!(
@@ -110,7 +111,7 @@ impl TestCluster {
     async fn delete_object(&self, object_number: u64) {
         let key = ObjectKey::new(&format!("object-{object_number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &key);
-        let command_ticket = self.lease.allocate_command();
+        let command_ticket = self.writer_lease.allocate_command();
         let delete_command = IndexCommand::DeleteObject {
             bucket: self.bucket.id,
             key,
@@ -118,7 +119,7 @@ impl TestCluster {
         };
         let envelope = Envelope {
             id: command_ticket.id(),
-            config: self.metadata.config().version,
+            config_version: self.metadata.config().version,
             command: delete_command,
         };
         self.metadata
@@ -130,20 +131,20 @@ impl TestCluster {
     }
 
     /// Stores a shard copy that no stripe row references.
-    async fn store_orphan(&mut self, stripe: StripeId, disk_id: u32) {
-        let shard = test_payload(9, SHARD_BYTES_MIN);
-        let (block_crcs, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
-        let digest = shard_digest(stripe, index, shard.len() as u32, &block_crcs);
-        let (payload_bytes, epoch) = (shard.len() as u32, self.metadata.map().epoch);
+    async fn store_orphan(&mut self, stripe_id: StripeId, disk_id: u32) {
+        let payload = test_payload(9, SHARD_BYTES_MIN);
+        let (block_crcs, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
+        let digest = shard_digest(stripe_id, index, payload.len() as u32, &block_crcs);
+        let (payload_bytes, epoch) = (payload.len() as u32, self.metadata.map().epoch);
         let header = ShardHeader {
-            stripe,
+            stripe: stripe_id,
             index,
             payload_bytes,
             epoch,
             disk: DiskId(disk_id),
             digest,
         };
-        self.store_shard(&header, &block_crcs, &shard, disk_id)
+        self.store_shard(&header, &block_crcs, &payload, disk_id)
             .await;
     }
 }
@@ -174,29 +175,31 @@ async fn wait_for_rounds(collectors: &[GarbageCollector], extra_rounds: u64) {
 fn garbage_is_collected_and_open_stripes_are_kept() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         let collectors = cluster.start_collectors();
         // Create two unreferenced copies. One belongs to an open stripe, which means that its id is
         // allocated and it may still be committed. The other is a surplus copy of a committed
         // stripe's shard, such as a hedged write leaves behind.
-        let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
+        let open_stripe = cluster
+            .writer_lease
+            .allocate_stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open_stripe.id(), 5).await;
-        let committed_stripe = cluster.stripe_rows().await[0].id;
+        let committed_stripe_id = cluster.stripe_rows().await[0].id;
         let home_disk = cluster
             .metadata
             .map()
             .home_disk_of(&cluster.stripe_rows().await[0], ShardIndex::new(3).unwrap())
             .unwrap();
         cluster
-            .store_orphan(committed_stripe, home_disk.0 % 14 + 1)
+            .store_orphan(committed_stripe_id, home_disk.0 % 14 + 1)
             .await;
-        for number in 0..5 {
-            cluster.put_object(number, 4032).await;
-            cluster.delete_object(number + 10).await;
+        for object_number in 0..5 {
+            cluster.put_object(object_number, 4032).await;
+            cluster.delete_object(object_number + 10).await;
         }
-        cluster.lease.publish_watermarks().await.unwrap();
+        cluster.writer_lease.publish_watermarks().await.unwrap();
         wait_for_rounds(&collectors, 2).await;
         let belongs_to_open_stripe = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
         assert_eq!(
@@ -215,8 +218,8 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             1
         );
         drop(open_stripe);
-        cluster.wait_for_stripe_count(15).await;
-        cluster.lease.publish_watermarks().await.unwrap();
+        cluster.wait_for_stripe_removal(15).await;
+        cluster.writer_lease.publish_watermarks().await.unwrap();
         cluster.wait_until_collected().await;
         assert_eq!(cluster.stripe_rows().await.len(), 15);
         // `copies_tombstoned` is updated shortly after the deletion, so wait for the current
@@ -230,11 +233,11 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
 
         // Simulate a shard that arrives long after its writer's lease has ended.
         let writer_lease = cluster.metadata.acquire_lease("gone").await.unwrap();
-        let stripe = writer_lease
+        let stripe_id = writer_lease
             .allocate_stripe(tenfour_types::MetaGroupId(2))
             .id();
         writer_lease.end().await.unwrap();
-        cluster.store_orphan(stripe, 7).await;
+        cluster.store_orphan(stripe_id, 7).await;
         cluster.wait_until_collected().await;
         drop(collectors);
         cluster.shut_down().await;
@@ -247,19 +250,19 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
         let mut cluster = TestCluster::start(provider).await;
         let collectors = cluster.start_collectors();
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
-        let repairs: Vec<_> = cluster
+        let repair_tasks: Vec<_> = cluster
             .nodes
             .values()
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        for number in 0..5 {
-            cluster.delete_object(number).await;
+        for object_number in 0..5 {
+            cluster.delete_object(object_number).await;
         }
-        cluster.wait_for_stripe_count(15).await;
+        cluster.wait_for_stripe_removal(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
         // Mark node 7 out and then up, which moves its placement group slots away and back. Once
@@ -279,7 +282,7 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
             cluster.wait_until_repaired().await;
             cluster.wait_until_collected().await;
         }
-        drop((repairs, collectors));
+        drop((repair_tasks, collectors));
         cluster.shut_down().await;
     });
 }
@@ -289,8 +292,8 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
         let collectors = cluster.start_collectors();
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         cluster.wait_until_collected().await;
         let original_state_mark = match cluster
@@ -323,10 +326,10 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
         };
         replace_state_mark(original_state_mark, unknown_mark).await;
         let initial_copies = cluster.stored_copies();
-        for number in 0..10 {
-            cluster.delete_object(number).await;
+        for object_number in 0..10 {
+            cluster.delete_object(object_number).await;
         }
-        cluster.wait_for_stripe_count(10).await;
+        cluster.wait_for_stripe_removal(10).await;
         while gc_progress(&collectors)
             .iter()
             .any(|progress| progress.disks_suspended == 0)
@@ -368,11 +371,11 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         (cluster.metadata_server, new_metadata) =
             start_metadata_service(&cluster.dir.path().join("new-meta"), listen_address).await;
         assert_eq!(find_unknown_disk().await, Some(DiskId(5)));
-        for (adopts_all, expected_unknown_disk) in [(false, Some(DiskId(5))), (true, None)] {
-            let expected_mark = (adopts_all).then_some(1);
+        for (adopts_all_shards, expected_unknown_disk) in [(false, Some(DiskId(5))), (true, None)] {
+            let expected_mark = (adopts_all_shards).then_some(1);
             let state_mark = StateMark {
-                id: 1 + u128::from(adopts_all),
-                adopts_all_shards: adopts_all,
+                id: 1 + u128::from(adopts_all_shards),
+                adopts_all_shards,
             };
             new_metadata
                 .cluster_command(ClusterCommand::SetStateMark {

@@ -22,7 +22,7 @@ async fn start_node_with_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 
     });
     (config.disks, config.segment_bytes, config.staging_bytes) =
         (disk_configs.to_vec(), 8 << 20, 16 << 20);
-    config.gc.pause = Duration::from_millis(200);
+    config.gc.pause_between_rounds = Duration::from_millis(200);
     let disks_for_node = disks.clone();
     let open_disk = move |disk_config: &DiskConfig| {
         Ok(disks_for_node
@@ -42,8 +42,8 @@ async fn start_node_with_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 
 fn hung_disk_does_not_block_repair_of_other_disks() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         // Add a node with two disks, with automatic rebalancing paused.
         let (node, disks) = start_node_with_two_disks(cluster.dir.path()).await;
@@ -84,28 +84,28 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             flush_delay: Duration::from_secs(100),
             ..Faults::default()
         });
-        let (map, index) = (
+        let (map, shard_index) = (
             cluster.metadata.refresh_map().await.unwrap(),
             ShardIndex::new(0).unwrap(),
         );
-        let moves = [0, 1].map(PlacementGroupId).into_iter().zip(disk_ids).map(
+        let slot_moves = [0, 1].map(PlacementGroupId).into_iter().zip(disk_ids).map(
             |(placement_group, destination_disk)| {
                 let source_disk = map
                     .placement_group(placement_group)
                     .unwrap()
-                    .slot(index)
+                    .slot(shard_index)
                     .disk;
                 SlotMove {
                     placement_group,
-                    index,
-                    from: source_disk,
+                    shard_index,
+                    source_disk,
                     destination_disk,
                 }
             },
         );
         let move_command = ClusterCommand::MoveSlots {
             epoch: map.epoch,
-            moves: moves.collect(),
+            moves: slot_moves.collect(),
         };
         cluster
             .metadata
@@ -113,12 +113,12 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             .await
             .unwrap()
             .unwrap();
-        let repair = node.start_repair(cluster.metadata.clone());
+        let repair_task = node.start_repair(cluster.metadata.clone());
         let is_move_complete = async |placement_group_id| {
             let map = cluster.metadata.refresh_map().await.unwrap();
             map.placement_group(PlacementGroupId(placement_group_id))
                 .unwrap()
-                .slot(index)
+                .slot(shard_index)
                 .sources
                 .is_empty()
         };
@@ -136,7 +136,7 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             assert!(started_at.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        drop(repair);
+        drop(repair_task);
         cluster.live_nodes.lock().unwrap().remove(&15);
         node.shutdown().await;
         cluster.shut_down().await;
@@ -155,7 +155,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             start_metadata_service(&dir.path().join("meta"), listen_address).await;
         let (node, disks) = start_node_with_two_disks(dir.path()).await;
         let lease = metadata.acquire_lease("gone").await.unwrap();
-        let stripe = lease.allocate_stripe(metadata.index_groups()[0]).id();
+        let stripe_id = lease.allocate_stripe(metadata.index_groups()[0]).id();
         lease.end().await.unwrap();
         let domain = Domain::open(DomainConfig::new(
             provider,
@@ -165,21 +165,21 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         ))
         .unwrap();
         for (disk_id, disk) in &disks {
-            let (shard, index) = (
+            let (payload, index) = (
                 test_payload(9, SHARD_BYTES_MIN),
                 ShardIndex::new(3).unwrap(),
             );
             let (block_crcs, payload_bytes, payload_offset) = (
-                block_sums(&shard),
-                shard.len() as u32,
-                payload_offset_bytes(shard.len()),
+                block_sums(&payload),
+                payload.len() as u32,
+                payload_offset_bytes(payload.len()),
             );
             let (epoch, digest) = (
                 metadata.map().epoch,
-                shard_digest(stripe, index, payload_bytes, &block_crcs),
+                shard_digest(stripe_id, index, payload_bytes, &block_crcs),
             );
             let header = ShardHeader {
-                stripe,
+                stripe: stripe_id,
                 index,
                 payload_bytes,
                 epoch,
@@ -188,12 +188,12 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             };
             let mut record_buffer = domain
                 .pool()
-                .lease(record_bytes(shard.len()))
+                .lease(record_bytes(payload.len()))
                 .await
                 .unwrap();
             assert!(header.write(&block_crcs, crc64, &mut record_buffer[..payload_offset]));
-            record_buffer[payload_offset..payload_offset + shard.len()].copy_from_slice(&shard);
-            let record = VerifiedRecord::verify(record_buffer, payload_offset + shard.len());
+            record_buffer[payload_offset..payload_offset + payload.len()].copy_from_slice(&payload);
+            let record = VerifiedRecord::verify(record_buffer, payload_offset + payload.len());
             let record = record.unwrap_or_else(|(_, error)| panic!("{error}"));
             node.disk(*disk_id)
                 .unwrap()

@@ -9,12 +9,12 @@ use tenfour_types::level::REMOTE_RECONSTRUCTION_LEVEL;
 fn lost_shards_are_reconstructed_by_helper_nodes() {
     run_with_provider(Provider::Tcp, async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         replace_disk(&mut cluster).await;
         assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION_LEVEL);
-        let helper_repairs = cluster.nodes.iter().filter(|(number, _)| **number != 5);
+        let helper_repairs = cluster.nodes.iter().filter(|(node_id, _)| **node_id != 5);
         let helper_repairs: Vec<_> = helper_repairs
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
@@ -22,19 +22,20 @@ fn lost_shards_are_reconstructed_by_helper_nodes() {
             .node
             .start_repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
-        let progress = replaced_node_repair.progress();
+        let replaced_node_progress = replaced_node_repair.progress();
         let helper_bytes_read: u64 = helper_repairs
             .iter()
             .map(|helper_repair| helper_repair.progress().bytes_read)
             .sum();
         // A helper fetches nine shards, and holds the tenth itself.
         assert!(
-            progress.bytes_rebuilt > 0 && progress.bytes_read < 4 * progress.bytes_rebuilt,
-            "{progress:?}"
+            replaced_node_progress.bytes_rebuilt > 0
+                && replaced_node_progress.bytes_read < 4 * replaced_node_progress.bytes_rebuilt,
+            "{replaced_node_progress:?}"
         );
         assert!(
-            helper_bytes_read > 6 * progress.bytes_rebuilt,
-            "helpers read {helper_bytes_read} bytes for {progress:?}"
+            helper_bytes_read > 6 * replaced_node_progress.bytes_rebuilt,
+            "helpers read {helper_bytes_read} bytes for {replaced_node_progress:?}"
         );
         let helper_count = helper_repairs
             .iter()

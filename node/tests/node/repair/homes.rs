@@ -31,8 +31,8 @@ pub(super) async fn replace_disk(cluster: &mut TestCluster) {
 fn lost_disk_is_rebuilt_across_repair_restart() {
     run_with_provider(Provider::Tcp, async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         replace_disk(&mut cluster).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -71,11 +71,11 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
 }
 
 #[test]
-fn nothing_is_read_while_too_many_nodes_are_down() {
+fn repair_reads_nothing_while_too_many_nodes_are_down() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         for node_number in 1..=4 {
             cluster.stop_node(node_number).await;
@@ -107,8 +107,8 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
 fn unrepairable_stripe_backs_off_without_blocking_others() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for number in 0..2 {
-            cluster.put_object(number, 4032).await;
+        for object_number in 0..2 {
+            cluster.put_object(object_number, 4032).await;
         }
         let (map, rows) = (
             cluster.metadata.refresh_map().await.unwrap(),
@@ -173,15 +173,15 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
 }
 
 #[test]
-fn poisoned_disks_are_read_as_last_resort() {
+fn repair_reads_out_of_service_disks_as_last_resort() {
     run_with_provider(Provider::Tcp, async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
-        for disk_id in 1..=5 {
+        for disk_number in 1..=5 {
             let poison_command = ClusterCommand::PoisonDisk {
-                disk: DiskId(disk_id),
+                disk: DiskId(disk_number),
             };
             cluster
                 .metadata
@@ -212,7 +212,7 @@ async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &TestCluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let find_colocated_pair = |row: StripeRow| {
         row.overrides.iter().find_map(|shard_override| {
-            let home_index = ShardIndex::all()
+            let colocated_shard_index = ShardIndex::all()
                 .find(|index| map.home_disk_of(&row, *index) == Some(shard_override.disk))?;
             let key_for = |index: ShardIndex| ShardKey {
                 stripe: row.id,
@@ -221,7 +221,10 @@ async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &TestCluster) {
             };
             Some((
                 shard_override.disk,
-                vec![key_for(shard_override.index), key_for(home_index)],
+                vec![
+                    key_for(shard_override.index),
+                    key_for(colocated_shard_index),
+                ],
                 row.shard_bytes() as u64,
             ))
         })
@@ -264,8 +267,8 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
         // Two nodes are down during the writes, so their shards go to disks that already hold a
         // shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         assert!(
             cluster
@@ -327,9 +330,11 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
         // In each stripe, store one parity shard that has wrong contents but valid checksums.
         // Repair picks different source shards for each stripe, so it reads the wrong shard for
         // most stripes.
-        for number in 0..5 {
+        for object_number in 0..5 {
             cluster
-                .put_object_with_modified_shards(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
+                .put_object_with_modified_shards(object_number, 4032, |shards| {
+                    shards[DATA_SHARDS][7] ^= 1;
+                })
                 .await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -445,11 +450,11 @@ fn corrupt_matching_bytes(dir: &Path, pattern: &[u8]) -> usize {
 }
 
 #[test]
-fn damaged_copy_is_rebuilt_in_place() {
+fn corrupt_shard_is_rebuilt_on_same_disk() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let row = cluster
@@ -464,10 +469,10 @@ fn damaged_copy_is_rebuilt_in_place() {
         // The stripe row does not say which object it belongs to, so search for the payloads of all
         // objects.
         let corrupted_count: usize = (0..20)
-            .map(|number| {
+            .map(|object_number| {
                 corrupt_matching_bytes(
                     &cluster.disk_dir(node_number),
-                    &test_payload(number * 100 + 4, row.shard_bytes())[..64],
+                    &test_payload(object_number * 100 + 4, row.shard_bytes())[..64],
                 )
             })
             .sum();
@@ -515,8 +520,8 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
     const STRIPE_COUNT: u64 = 8;
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for number in 0..STRIPE_COUNT {
-            cluster.put_object(number, 40_000).await;
+        for object_number in 0..STRIPE_COUNT {
+            cluster.put_object(object_number, 40_000).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [missing_index, corrupt_index] = [0, 4].map(|index| ShardIndex::new(index).unwrap());
@@ -526,8 +531,11 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
                 [missing_index, corrupt_index].map(|index| map.home_disk_of(&row, index).unwrap());
             let dir = cluster.disk_dir(map.node_of(corrupt_disk).unwrap().0);
             corrupted_count += (0..STRIPE_COUNT)
-                .map(|number| {
-                    corrupt_matching_bytes(&dir, &test_payload(number * 100 + 4, 40_000)[..64])
+                .map(|object_number| {
+                    corrupt_matching_bytes(
+                        &dir,
+                        &test_payload(object_number * 100 + 4, 40_000)[..64],
+                    )
                 })
                 .sum::<usize>();
             let disk_store = cluster.nodes[&map.node_of(home_disk).unwrap().0]

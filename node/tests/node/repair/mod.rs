@@ -25,7 +25,7 @@ use tenfour_metadata_client::api::cluster::{ClusterSuccess, Heartbeat};
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse, Precondition, User,
 };
-use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
+use tenfour_metadata_client::{Lease, Metadata, MetadataClientOptions};
 use tenfour_node::store::ShardKey;
 use tenfour_node::{DiskConfig, Node, NodeConfig, ScrubConfig};
 use tenfour_placement::{ClusterMap, NodeState};
@@ -80,16 +80,18 @@ async fn start_metadata_service(
             dir.to_owned(),
         )
     };
-    let server = MetadataServer::start(config).await.unwrap();
+    let metadata_server = MetadataServer::start(config).await.unwrap();
     loop {
-        match Metadata::connect(MetadataConfig::new(
+        match Metadata::connect(MetadataClientOptions::new(
             CLUSTER,
             cluster_key(),
             vec![listen_address],
         ))
         .await
         {
-            Ok(metadata) if !metadata.index_groups().is_empty() => return (server, metadata),
+            Ok(metadata) if !metadata.index_groups().is_empty() => {
+                return (metadata_server, metadata);
+            }
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
@@ -107,7 +109,7 @@ struct TestCluster {
     provider: Provider,
     metadata_server: MetadataServer,
     metadata: Metadata,
-    lease: Lease,
+    writer_lease: Lease,
     bucket: Bucket,
     rdma_domain: Domain,
     nodes: BTreeMap<u32, RunningNode>,
@@ -127,16 +129,16 @@ impl TestCluster {
             .unwrap()
             .local_addr()
             .unwrap();
-        let (server, metadata) =
+        let (metadata_server, metadata) =
             start_metadata_service(&dir.path().join("meta"), listen_address).await;
-        let name = BucketName::new("bucket").unwrap();
-        let create_bucket = ClusterCommand::CreateBucket {
-            name,
+        let bucket_name = BucketName::new("bucket").unwrap();
+        let create_bucket_command = ClusterCommand::CreateBucket {
+            name: bucket_name,
             owner: ROOT_ACCESS_KEY.to_owned(),
             created_ms: 1,
         };
         let ClusterSuccess::Bucket(bucket) = metadata
-            .cluster_command(create_bucket)
+            .cluster_command(create_bucket_command)
             .await
             .unwrap()
             .unwrap()
@@ -144,8 +146,8 @@ impl TestCluster {
             panic!()
         };
         metadata.refresh_config().await.unwrap();
-        let lease = metadata.acquire_lease("test").await.unwrap();
-        let domain = Domain::open(DomainConfig::new(
+        let writer_lease = metadata.acquire_lease("test").await.unwrap();
+        let rdma_domain = Domain::open(DomainConfig::new(
             provider,
             "writer",
             cluster_key(),
@@ -163,24 +165,24 @@ impl TestCluster {
         let mut cluster = Self {
             dir,
             provider,
-            metadata_server: server,
+            metadata_server,
             metadata,
-            lease,
+            writer_lease,
             bucket,
-            rdma_domain: domain,
+            rdma_domain,
             nodes,
             live_nodes,
             full_nodes,
             heartbeat_task,
             scrub_config,
         };
-        for number in 1..=14 {
-            cluster.start_node(number, number).await;
+        for node_number in 1..=14 {
+            cluster.start_node(node_number, node_number).await;
         }
-        let build_placement_groups = ClusterCommand::BuildPlacementGroups { count: Some(8) };
+        let build_command = ClusterCommand::BuildPlacementGroups { count: Some(8) };
         cluster
             .metadata
-            .cluster_command(build_placement_groups)
+            .cluster_command(build_command)
             .await
             .unwrap()
             .unwrap();
@@ -215,7 +217,7 @@ impl TestCluster {
         }];
         config.segment_bytes = 8 << 20;
         config.staging_bytes = 16 << 20;
-        config.gc.pause = Duration::from_millis(200);
+        config.gc.pause_between_rounds = Duration::from_millis(200);
         config.scrub = self.scrub_config;
         let node = Node::start(config).await.unwrap();
         let endpoints = node.endpoints().iter();
@@ -246,7 +248,11 @@ impl TestCluster {
             .connect(&node.endpoints()[0], options)
             .await
             .unwrap();
-        let Some(FromNode::Slots { slots, .. }) = next_message(&connection).await else {
+        let Some(FromNode::Slots {
+            slots: staging_slots,
+            ..
+        }) = next_message(&connection).await
+        else {
             panic!()
         };
         self.nodes.insert(
@@ -254,7 +260,7 @@ impl TestCluster {
             RunningNode {
                 node,
                 connection,
-                staging_slots: slots,
+                staging_slots,
             },
         );
         self.live_nodes.lock().unwrap().insert(node_number);
@@ -291,7 +297,7 @@ impl TestCluster {
             let map = self.metadata.refresh_map().await.unwrap();
             if node_numbers
                 .iter()
-                .all(|node| map.nodes[&NodeId(*node)].state == expected_state)
+                .all(|node_number| map.nodes[&NodeId(*node_number)].state == expected_state)
             {
                 return;
             }
@@ -318,15 +324,16 @@ impl TestCluster {
         let map = self.metadata.refresh_map().await.unwrap();
         let object_key = ObjectKey::new(&format!("object-{object_number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &object_key);
-        let mut stripe_ticket = self.lease.allocate_stripe(meta_group);
+        let mut stripe_ticket = self.writer_lease.allocate_stripe(meta_group);
         let placement_group =
             tenfour_types::PlacementGroupId((object_number % map.groups.len() as u64) as u32);
-        let data: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
+        let data_shards: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
             .map(|shard_index| test_payload(object_number * 100 + shard_index, shard_bytes))
             .collect();
-        let mut parity = vec![vec![0; shard_bytes]; PARITY_SHARDS];
-        let data_slices: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
-        let mut parity_slices: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
+        let mut parity_shards = vec![vec![0; shard_bytes]; PARITY_SHARDS];
+        let data_slices: Vec<&[u8]> = data_shards.iter().map(Vec::as_slice).collect();
+        let mut parity_slices: Vec<&mut [u8]> =
+            parity_shards.iter_mut().map(Vec::as_mut_slice).collect();
         let codec = tenfour_erasure::best_codec();
         let (data_inputs, parity_outputs) = (
             data_slices.as_slice().try_into().unwrap(),
@@ -335,7 +342,7 @@ impl TestCluster {
         codec
             .encode(data_inputs, parity_outputs.try_into().unwrap(), None)
             .unwrap();
-        let mut shards: Vec<Vec<u8>> = data.into_iter().chain(parity).collect();
+        let mut shards: Vec<Vec<u8>> = data_shards.into_iter().chain(parity_shards).collect();
         modify_shards(&mut shards);
         let mut row = StripeRow {
             id: stripe_ticket.id(),
@@ -379,17 +386,17 @@ impl TestCluster {
             )
             .await;
         }
-        let command_ticket = self.lease.allocate_command();
+        let command_ticket = self.writer_lease.allocate_command();
         let command_id = command_ticket.id();
-        let size = row.data_bytes;
+        let object_bytes = row.data_bytes;
         let extent = Extent {
             stripe: row.id,
             offset: 0,
-            bytes: size,
+            bytes: object_bytes,
         };
         let manifest = Manifest {
             version: command_id,
-            size: u64::from(size),
+            size: u64::from(object_bytes),
             etag: ETag {
                 md5: [1; 16],
                 parts: None,
@@ -409,7 +416,7 @@ impl TestCluster {
         stripe_ticket.mark_commit_sent();
         let envelope = Envelope {
             id: command_id,
-            config: self.metadata.config().version,
+            config_version: self.metadata.config().version,
             command: put_command,
         };
         self.metadata
@@ -428,27 +435,27 @@ impl TestCluster {
         shard: &[u8],
         node_number: u32,
     ) {
-        let mut record = self
+        let mut record_buffer = self
             .rdma_domain
             .pool()
             .lease(record_bytes(shard.len()))
             .await
             .unwrap();
         let payload_offset = payload_offset_bytes(shard.len());
-        assert!(header.write(block_crcs, crc64, &mut record[..payload_offset]));
-        record[payload_offset..payload_offset + shard.len()].copy_from_slice(shard);
-        let source = record
+        assert!(header.write(block_crcs, crc64, &mut record_buffer[..payload_offset]));
+        record_buffer[payload_offset..payload_offset + shard.len()].copy_from_slice(shard);
+        let record_slice = record_buffer
             .freeze()
             .slice(0..payload_offset + shard.len())
             .unwrap();
         let running_node = self.nodes.get_mut(&node_number).unwrap();
-        let destination = running_node.staging_slots[0]
-            .subrange(0, source.len() as u32)
+        let staging_range = running_node.staging_slots[0]
+            .subrange(0, record_slice.len() as u32)
             .unwrap();
         drop(
             running_node
                 .connection
-                .post_write(source, destination, Some(0))
+                .post_write(record_slice, staging_range, Some(0))
                 .await
                 .unwrap(),
         );
@@ -505,12 +512,12 @@ impl TestCluster {
                     .iter()
                     .all(|row| map.redundancy(row).is_fully_redundant())
             {
-                let missing_shard = self.find_missing_shard(&map, &rows).await;
-                if missing_shard.is_none() {
+                let unverifiable_shard = self.find_unverifiable_shard(&map, &rows).await;
+                if unverifiable_shard.is_none() {
                     return;
                 }
                 let is_same_epoch = self.metadata.refresh_map().await.unwrap().epoch == map.epoch;
-                assert!(!is_same_epoch, "{missing_shard:?}");
+                assert!(!is_same_epoch, "{unverifiable_shard:?}");
             }
             assert!(
                 started_at.elapsed() < REPAIR_TIMEOUT,
@@ -524,7 +531,7 @@ impl TestCluster {
     }
 
     /// Returns a shard that is missing or damaged on its home disk, if any.
-    async fn find_missing_shard(
+    async fn find_unverifiable_shard(
         &self,
         map: &ClusterMap,
         rows: &[StripeRow],
@@ -554,10 +561,10 @@ impl TestCluster {
 
     async fn shut_down(mut self) {
         self.heartbeat_task.abort();
-        for number in self.nodes.keys().copied().collect::<Vec<_>>() {
-            self.stop_node(number).await;
+        for node_number in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.stop_node(node_number).await;
         }
-        drop((self.lease, self.metadata));
+        drop((self.writer_lease, self.metadata));
         self.metadata_server.shutdown().await;
     }
 }
@@ -629,10 +636,10 @@ fn run_with_provider<F: Future<Output = ()>>(provider: Provider, test: impl Fn(P
 }
 
 fn object_numbers_and_shard_sizes() -> impl Iterator<Item = (u64, usize)> {
-    (0..20).map(|number| {
+    (0..20).map(|object_number| {
         (
-            number,
-            [SHARD_BYTES_MIN, 4032, 40_000, 100_032][(number % 4) as usize],
+            object_number,
+            [SHARD_BYTES_MIN, 4032, 40_000, 100_032][(object_number % 4) as usize],
         )
     })
 }

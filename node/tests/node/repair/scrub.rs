@@ -19,12 +19,12 @@ impl RecordOnDisk {
     fn key(&self) -> ShardKey {
         ShardKey::from(&self.header)
     }
-    fn overwrite(&self, offset: usize, bytes: &[u8]) {
+    fn overwrite(&self, offset_in_record: usize, new_contents: &[u8]) {
         let file = File::options()
             .write(true)
             .open(&self.segment_path)
             .unwrap();
-        file.write_all_at(bytes, self.file_offset + offset as u64)
+        file.write_all_at(new_contents, self.file_offset + offset_in_record as u64)
             .unwrap();
     }
 }
@@ -40,7 +40,7 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
             .to_string_lossy()
             .starts_with("segment-")
     };
-    let mut records = Vec::new();
+    let mut shard_records = Vec::new();
     for segment_path in paths.filter(is_segment) {
         let segment_contents = std::fs::read(&segment_path).unwrap();
         for (block_number, block) in segment_contents.chunks(4096).enumerate() {
@@ -53,7 +53,7 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
                     block_number as u64 * 4096,
                     header.record_bytes(),
                 );
-                records.push(RecordOnDisk {
+                shard_records.push(RecordOnDisk {
                     segment_path: record_segment_path,
                     file_offset,
                     header,
@@ -62,8 +62,8 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
             }
         }
     }
-    records.sort_by_key(|record| record.file_offset);
-    records
+    shard_records.sort_by_key(|record| record.file_offset);
+    shard_records
 }
 
 /// Damages shards on four nodes, in a different way on each node. No stripe loses more than four
@@ -75,9 +75,9 @@ async fn damage_shards(cluster: &TestCluster) -> BTreeMap<u32, u64> {
     let corrupt_records: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
     for (record_index, record) in corrupt_records.iter().enumerate() {
         let offset = payload_offset_bytes(record.header.payload_bytes as usize) + record_index;
-        let byte =
+        let original_byte =
             std::fs::read(&record.segment_path).unwrap()[record.file_offset as usize + offset];
-        record.overwrite(offset, &[byte ^ (1 << (record_index % 8))]);
+        record.overwrite(offset, &[original_byte ^ (1 << (record_index % 8))]);
     }
     damaged_count_by_node.insert(1, corrupt_records.len() as u64);
 
@@ -134,8 +134,8 @@ async fn damage_shards(cluster: &TestCluster) -> BTreeMap<u32, u64> {
 fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         let damaged_count_by_node = damage_shards(&cluster).await;
         assert!(
@@ -152,39 +152,40 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         let tasks: BTreeMap<u32, _> = cluster
             .nodes
             .iter()
-            .map(|(node_number, node)| (*node_number, start_tasks(node)))
+            .map(|(node_number, running_node)| (*node_number, start_tasks(running_node)))
             .collect();
         tasks.values().for_each(|(_, scrub)| scrub.request_cycle(1));
         let started_at = Instant::now();
         let expected_rebuild_count =
             |node_number: &u32| damaged_count_by_node.get(node_number).copied().unwrap_or(0);
-        while !tasks.iter().all(|(node, (repair, scrub))| {
+        while !tasks.iter().all(|(node_number, (repair, scrub))| {
             let progress = scrub.progress();
             // Also wait for `shards_rebuilt`, which is updated shortly after the rebuilt shard is
             // stored.
             progress.completed_request == 1
                 && progress.pending_rebuilds == 0
-                && repair.progress().shards_rebuilt >= expected_rebuild_count(node)
+                && repair.progress().shards_rebuilt >= expected_rebuild_count(node_number)
         }) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        for (node, (repair, scrub)) in &tasks {
-            let (progress, expected_count) = (scrub.progress(), expected_rebuild_count(node));
+        for (node_number, (repair, scrub)) in &tasks {
+            let (progress, expected_count) =
+                (scrub.progress(), expected_rebuild_count(node_number));
             assert_eq!(
                 progress.damaged_shards + progress.missing_shards,
                 expected_count,
-                "node {node}: {progress:?}"
+                "node {node_number}: {progress:?}"
             );
             assert_eq!(
                 progress.missing_shards,
-                u64::from(*node == 3),
-                "node {node}: {progress:?}"
+                u64::from(*node_number == 3),
+                "node {node_number}: {progress:?}"
             );
             assert_eq!(
                 repair.progress().shards_rebuilt,
                 expected_count,
-                "node {node}"
+                "node {node_number}"
             );
         }
         cluster.wait_until_repaired().await;
@@ -194,11 +195,11 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
 }
 
 #[test]
-fn cycle_ends_when_writes_outpace_scrub() {
+fn scrub_cycle_ends_even_if_writes_outpace_it() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         let bytes_per_second = cluster.nodes[&1].node.disk_statuses()[0].used_bytes;
         cluster.scrub_config = ScrubConfig {
@@ -231,11 +232,11 @@ fn cycle_ends_when_writes_outpace_scrub() {
 }
 
 #[test]
-fn index_rebuild_does_not_trigger_repair_or_garbage_collection() {
+fn shard_index_rebuild_does_not_trigger_repair_or_garbage_collection() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         cluster.stop_node(5).await;
         let index_dir = cluster.disk_dir(5).join("index");
@@ -258,19 +259,19 @@ fn index_rebuild_does_not_trigger_repair_or_garbage_collection() {
         let tasks: BTreeMap<u32, _> = cluster
             .nodes
             .iter()
-            .map(|(node_number, node)| (*node_number, start_tasks(node)))
+            .map(|(node_number, running_node)| (*node_number, start_tasks(running_node)))
             .collect();
         tasks
             .values()
             .for_each(|(_, scrub, _)| scrub.request_cycle(1));
         let started_at = Instant::now();
-        while !tasks.values().all(|(_, scrub, collector)| {
-            scrub.progress().completed_request == 1 && collector.progress().rounds > 0
+        while !tasks.values().all(|(_, scrub, garbage_collector)| {
+            scrub.progress().completed_request == 1 && garbage_collector.progress().rounds > 0
         }) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        for (node, (repair, scrub, collector)) in &tasks {
+        for (node_number, (repair, scrub, garbage_collector)) in &tasks {
             let progress = scrub.progress();
             assert_eq!(
                 (
@@ -279,10 +280,14 @@ fn index_rebuild_does_not_trigger_repair_or_garbage_collection() {
                     progress.missing_shards
                 ),
                 (0, 0, 0),
-                "node {node}"
+                "node {node_number}"
             );
-            assert_eq!(repair.progress().shards_rebuilt, 0, "node {node}");
-            assert_eq!(collector.progress().copies_tombstoned, 0, "node {node}");
+            assert_eq!(repair.progress().shards_rebuilt, 0, "node {node_number}");
+            assert_eq!(
+                garbage_collector.progress().copies_tombstoned,
+                0,
+                "node {node_number}"
+            );
         }
         cluster.wait_until_repaired().await;
         drop(tasks);

@@ -49,8 +49,8 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
         // Write while two nodes are down. Their shards go to disks that already hold a shard of the
         // same stripe.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, shard_bytes) in object_numbers_and_shard_sizes() {
-            cluster.put_object(number, shard_bytes).await;
+        for (object_number, shard_bytes) in object_numbers_and_shard_sizes() {
+            cluster.put_object(object_number, shard_bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
         cluster.full_nodes.lock().unwrap().extend([3, 9]);
@@ -75,8 +75,8 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
                 },
             })
             .await;
-        for number in 15..=16 {
-            cluster.start_node(number, number).await;
+        for node_number in 15..=16 {
+            cluster.start_node(node_number, node_number).await;
         }
         cluster
             .run_cluster_command(ClusterCommand::AdmitNodes {
@@ -156,8 +156,8 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
         let source_disk = map.home_disk_of(&row, moved_shard_index).unwrap();
         let slot_move = SlotMove {
             placement_group: row.group,
-            index: moved_shard_index,
-            from: source_disk,
+            shard_index: moved_shard_index,
+            source_disk,
             destination_disk: shard_override.disk,
         };
         let move_command = ClusterCommand::MoveSlots {
@@ -171,12 +171,12 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .unwrap()
             .unwrap();
 
-        let (node_number, started_at) =
+        let (destination_node_number, started_at) =
             (map.node_of(shard_override.disk).unwrap().0, Instant::now());
-        let destination_repair = cluster.nodes[&node_number]
+        let destination_repair = cluster.nodes[&destination_node_number]
             .node
             .start_repair(cluster.metadata.clone());
-        let disk_store = cluster.nodes[&node_number]
+        let disk_store = cluster.nodes[&destination_node_number]
             .node
             .disk(shard_override.disk)
             .unwrap();
@@ -204,7 +204,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
         let other_nodes = cluster
             .nodes
             .iter()
-            .filter(|(number, _)| **number != node_number);
+            .filter(|(other_node_number, _)| **other_node_number != destination_node_number);
         let other_repairs: Vec<_> = other_nodes
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();

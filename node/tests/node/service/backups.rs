@@ -13,19 +13,19 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{payload_offset_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 
-/// Erasure-codes `bytes` as one stripe, and stores the shards on the node's only disk. Skips the
+/// Erasure-codes `stripe_data` as one stripe, and stores the shards on the node's only disk. Skips the
 /// first `lost_shard_count` shards to simulate their loss.
 async fn store_stripe(
     client: &mut TestClient,
-    stripe: StripeId,
-    mut bytes: Vec<u8>,
+    stripe_id: StripeId,
+    mut stripe_data: Vec<u8>,
     lost_shard_count: usize,
 ) {
-    let shape = chunk_shape(stripe).unwrap();
-    let shard_bytes = shape.shard_bytes(bytes.len());
-    bytes.resize(shard_bytes * DATA_SHARDS, 0);
+    let shape = chunk_shape(stripe_id).unwrap();
+    let shard_bytes = shape.shard_bytes(stripe_data.len());
+    stripe_data.resize(shard_bytes * DATA_SHARDS, 0);
     let mut parity = vec![0; shard_bytes * PARITY_SHARDS];
-    let data_shards: Vec<&[u8]> = bytes.chunks(shard_bytes).collect();
+    let data_shards: Vec<&[u8]> = stripe_data.chunks(shard_bytes).collect();
     let mut parity_shards: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
     let (data_shards, parity_shards) = (
         data_shards.as_slice().try_into().unwrap(),
@@ -38,14 +38,18 @@ async fn store_stripe(
         .encode(data_shards, parity_shards, None)
         .unwrap();
     for (index, payload) in ShardIndex::all()
-        .zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
-        .filter(|(index, _)| shape.stores(*index))
+        .zip(
+            stripe_data
+                .chunks(shard_bytes)
+                .chain(parity.chunks(shard_bytes)),
+        )
+        .filter(|(index, _)| shape.stores_shard(*index))
         .skip(lost_shard_count)
     {
         let (block_crcs, payload_bytes) = (block_sums(payload), shard_bytes as u32);
-        let digest = shard_digest(stripe, index, payload_bytes, &block_crcs);
+        let digest = shard_digest(stripe_id, index, payload_bytes, &block_crcs);
         let header = ShardHeader {
-            stripe,
+            stripe: stripe_id,
             index,
             payload_bytes,
             epoch: Epoch(1),
@@ -82,12 +86,13 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
         };
         let mut client = fixture.connect_client(provider).await;
         let sealer = ChunkSealer::new(&cluster_key(), CLUSTER);
-        for (chunk_number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
-            let stripe = chunk_stripe_id(7, chunk_number);
+        for (chunk_number, chunk_content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())]
+        {
+            let stripe_id = chunk_stripe_id(7, chunk_number);
             store_stripe(
                 &mut client,
-                stripe,
-                sealer.seal(stripe, &content).unwrap(),
+                stripe_id,
+                sealer.seal(stripe_id, &chunk_content).unwrap(),
                 0,
             )
             .await;
@@ -96,7 +101,7 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
         drop(client);
         for backups_only in [false, true] {
             fixture.config.backups_only = backups_only;
-            fixture.restart().await;
+            fixture.restart_node().await;
             let gateway_hello = Hello {
                 cluster: CLUSTER,
                 node: NODE,
@@ -118,32 +123,37 @@ fn backups_only_node_serves_restore_and_rejects_gateways() {
                 name: name.to_owned(),
                 endpoints,
             });
-            let (disks, failures) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &addresses)
-                .await
-                .unwrap();
+            let (recovery_disks, connect_failures) =
+                RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &addresses)
+                    .await
+                    .unwrap();
             assert_eq!(
-                (disks.disk_count(), failures.len(), failures[0].0.as_str()),
+                (
+                    recovery_disks.disk_count(),
+                    connect_failures.len(),
+                    connect_failures[0].0.as_str()
+                ),
                 (1, 1, "unreachable")
             );
-            let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
+            let (recovery_disks, catalogue) = (Arc::new(recovery_disks), catalogue.clone());
             let read_task = tokio::task::spawn_blocking(move || {
-                let backups = disks.list_backups();
+                let backups = recovery_disks.list_backups();
                 assert_eq!((backups.len(), backups[0].number), (1, 7));
                 assert_eq!(backups[0].backup.as_ref().unwrap().catalogue, catalogue);
                 let mut snapshot_bytes = Vec::new();
-                disks
+                recovery_disks
                     .snapshot_reader(7, &group_snapshot)
                     .read_to_end(&mut snapshot_bytes)
                     .unwrap();
                 assert_eq!(snapshot_bytes, b"the state");
-                let used_ids = disks.used_ids();
+                let used_ids = recovery_disks.used_ids();
                 assert_eq!(
                     (used_ids.highest_lease_id, used_ids.highest_backup_number),
                     (LeaseId(5), 7)
                 );
                 assert_eq!(used_ids.disks, [(NODE, DISK_ID)]);
                 assert_eq!(
-                    disks.shards().count(),
+                    recovery_disks.shards().count(),
                     1,
                     "backup shards must not be listed as object shards"
                 );
@@ -160,7 +170,7 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
         let mut client = fixture.connect_client(provider).await;
         let snapshot_content: Vec<u8> =
             (0..50_000_u32).map(|number| (number % 251) as u8).collect();
-        let snapshot = GroupSnapshot {
+        let group_snapshot = GroupSnapshot {
             group: MetaGroupId(0),
             applied_index: 3,
             first_chunk_number: 1,
@@ -173,20 +183,20 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
                 cluster: CLUSTER,
                 number: backup_number,
                 created_ms: 1,
-                snapshots: vec![snapshot],
+                snapshots: vec![group_snapshot],
             };
-            for (chunk_number, snapshot_content, lost_shard_count) in [
+            for (chunk_number, chunk_content, lost_shard_count) in [
                 (1, snapshot_content.clone(), lost_shard_count),
                 (0, catalogue.to_bytes(), 4),
             ] {
-                let stripe = stripe_id_with_shape(
+                let stripe_id = stripe_id_with_shape(
                     chunk_stripe_id(backup_number, chunk_number),
                     Shape::new(8).unwrap(),
                 );
                 store_stripe(
                     &mut client,
-                    stripe,
-                    sealer.seal(stripe, &snapshot_content).unwrap(),
+                    stripe_id,
+                    sealer.seal(stripe_id, &chunk_content).unwrap(),
                     lost_shard_count,
                 )
                 .await;
@@ -196,25 +206,25 @@ fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
             name: "node".to_owned(),
             endpoints: fixture.node().endpoints().to_vec(),
         };
-        let (disks, _) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &[address])
+        let (recovery_disks, _) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &[address])
             .await
             .unwrap();
         let read_task = tokio::task::spawn_blocking(move || {
-            let (disks, mut restored_bytes) = (Arc::new(disks), Vec::new());
-            let backups = disks.list_backups();
+            let (recovery_disks, mut restored_bytes) = (Arc::new(recovery_disks), Vec::new());
+            let backups = recovery_disks.list_backups();
             assert!(matches!(
                 backups[0].backup,
-                Err(IncompleteBackup::Missing { chunks: 1 })
+                Err(IncompleteBackup::MissingChunks { chunks: 1 })
             ));
             assert!(backups[1].backup.is_ok());
-            disks
-                .snapshot_reader(7, &snapshot)
+            recovery_disks
+                .snapshot_reader(7, &group_snapshot)
                 .read_to_end(&mut restored_bytes)
                 .unwrap();
             assert!(restored_bytes == snapshot_content);
             assert!(
-                disks
-                    .snapshot_reader(8, &snapshot)
+                recovery_disks
+                    .snapshot_reader(8, &group_snapshot)
                     .read_to_end(&mut restored_bytes)
                     .is_err()
             );

@@ -20,7 +20,7 @@ fn poisoned_disk_returns_error_and_is_reported() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let config = config(&dir, Provider::Shm);
+        let config = test_node_config(&dir, Provider::Shm);
         let disk_for_node = disk.clone();
         let node = Node::start_with_disks(config, move |_| Ok(disk_for_node.clone()))
             .await
@@ -52,7 +52,7 @@ fn poisoned_disk_returns_error_and_is_reported() {
         );
         poisoned_disks.changed().await.unwrap();
         assert_eq!(*poisoned_disks.borrow_and_update(), vec![DISK_ID]);
-        assert!(!node.disk_statuses()[0].healthy && node.poison_reason(DISK_ID).is_some());
+        assert!(!node.disk_statuses()[0].healthy && node.out_of_service_reason(DISK_ID).is_some());
         assert_eq!(
             client.store_shard(2, 4096).await,
             Err(ShardError::DiskOutOfService)
@@ -77,7 +77,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let disk_for_node = disk.clone();
-        let node = Node::start_with_disks(config(&dir, Provider::Shm), move |_| {
+        let node = Node::start_with_disks(test_node_config(&dir, Provider::Shm), move |_| {
             Ok(disk_for_node.clone())
         })
         .await
@@ -119,7 +119,7 @@ fn slow_disk_does_not_block_other_disks() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, Provider::Shm);
+        let mut config = test_node_config(&dir, Provider::Shm);
         let slow_disk_config = DiskConfig {
             id: DiskId(8),
             ..config.disks[0].clone()
@@ -174,7 +174,7 @@ fn storage_thread_panic_does_not_hang_peer() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let disk_for_node = disk.clone();
-        let node = Node::start_with_disks(config(&dir, Provider::Shm), move |_| {
+        let node = Node::start_with_disks(test_node_config(&dir, Provider::Shm), move |_| {
             Ok(disk_for_node.clone())
         })
         .await
@@ -221,7 +221,7 @@ fn empty_directory_is_rejected_for_existing_disk() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, Provider::Shm);
+        let mut config = test_node_config(&dir, Provider::Shm);
         config.disks[0].may_create = false;
         let error = Node::start(config.clone()).await.err();
         assert!(
@@ -258,21 +258,21 @@ fn empty_directory_is_rejected_for_existing_disk() {
 fn disks_that_fail_to_open_do_not_block_others() {
     run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, provider);
-        let good_disk = config.disks[0].clone();
-        let make_disk_config = |id, name: &str, may_create| {
-            let dir = dir.path().join(name);
+        let mut config = test_node_config(&dir, provider);
+        let good_disk_config = config.disks[0].clone();
+        let make_disk_config = |disk_number, dir_name: &str, may_create| {
+            let dir = dir.path().join(dir_name);
             std::fs::create_dir_all(&dir).unwrap();
             DiskConfig {
-                id: DiskId(id),
+                id: DiskId(disk_number),
                 dir,
                 may_create,
-                ..good_disk.clone()
+                ..good_disk_config.clone()
             }
         };
         // Create disks 20 and 21. Then wipe disk 20, and configure disk 21's directory as disk 22.
         config.disks = vec![
-            good_disk.clone(),
+            good_disk_config.clone(),
             make_disk_config(20, "wiped", true),
             make_disk_config(21, "taken", true),
         ];
@@ -282,10 +282,10 @@ fn disks_that_fail_to_open_do_not_block_others() {
             dir: dir.path().join("gone"),
             ..make_disk_config(23, "unused", false)
         };
-        let [wiped_disk, misplaced_disk] =
-            [(20, "wiped"), (21, "empty")].map(|(id, name)| make_disk_config(id, name, false));
+        let [wiped_disk, misplaced_disk] = [(20, "wiped"), (21, "empty")]
+            .map(|(disk_number, dir_name)| make_disk_config(disk_number, dir_name, false));
         config.disks = vec![
-            good_disk.clone(),
+            good_disk_config.clone(),
             wiped_disk,
             misplaced_disk,
             make_disk_config(22, "taken", false),
@@ -301,12 +301,12 @@ fn disks_that_fail_to_open_do_not_block_others() {
             .clone();
         lost_disks.sort_unstable();
         assert_eq!(lost_disks, [DiskId(20), DiskId(23)]);
-        let unopened_disks: Vec<_> = node
+        let unopened_disk_ids: Vec<_> = node
             .unopened_disks()
             .iter()
             .map(|(disk_id, _)| *disk_id)
             .collect();
-        assert_eq!(unopened_disks, [20, 21, 22, 23].map(DiskId));
+        assert_eq!(unopened_disk_ids, [20, 21, 22, 23].map(DiskId));
         assert!(
             node.unopened_disks()[0].1.contains("no superblock"),
             "{:?}",
@@ -347,7 +347,7 @@ fn disks_that_fail_to_open_do_not_block_others() {
 #[tokio::test]
 async fn unwritable_mount_point_counts_as_missing_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(&dir, Provider::Shm);
+    let mut config = test_node_config(&dir, Provider::Shm);
     let unmounted_disk = DiskConfig {
         id: DiskId(20),
         dir: dir.path().join("bare"),
@@ -378,7 +378,7 @@ fn slow_opening_disk_does_not_block_others() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, Provider::Shm);
+        let mut config = test_node_config(&dir, Provider::Shm);
         let slow_dir = dir.path().join("slow");
         std::fs::create_dir(&slow_dir).unwrap();
         config.disks.push(DiskConfig {
@@ -415,14 +415,14 @@ fn slow_opening_disk_does_not_block_others() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
         assert_eq!(
-            client.epoch,
+            client.map_epoch,
             Epoch(7),
             "the node must report its map epoch before all disks are open"
         );
         assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         assert_eq!(client.fetch_and_verify(1, 4096).await, Ok(()));
         let node = start_task.await.unwrap().unwrap();
-        let result = client.store_on_disk(2, 4096, SLOW_DISK).await;
+        let result = client.store_shard_on_disk(2, 4096, SLOW_DISK).await;
         assert_eq!(
             result,
             Err(ShardError::Overloaded),
@@ -452,7 +452,7 @@ fn slow_opening_disk_does_not_block_others() {
             .wait_for(|open_disks| open_disks.contains_key(&SLOW_DISK))
             .await
             .unwrap();
-        assert_eq!(client.store_on_disk(2, 4096, SLOW_DISK).await, Ok(()));
+        assert_eq!(client.store_shard_on_disk(2, 4096, SLOW_DISK).await, Ok(()));
         assert!(
             node.disk_statuses().iter().all(|status| status.healthy)
                 && node.offline_disks().is_empty()
@@ -467,7 +467,7 @@ fn only_the_hung_disk_is_marked_lost() {
     const HUNG_DISK: DiskId = DiskId(20);
     run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, provider);
+        let mut config = test_node_config(&dir, provider);
         config.disks.push(DiskConfig {
             id: HUNG_DISK,
             ..config.disks[0].clone()
@@ -506,8 +506,9 @@ fn only_the_hung_disk_is_marked_lost() {
 fn late_mounted_disk_is_not_lost() {
     run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, provider);
-        let [mount_point, stash_dir] = ["late", "elsewhere"].map(|name| dir.path().join(name));
+        let mut config = test_node_config(&dir, provider);
+        let [mount_point, unmounted_contents_dir] =
+            ["late", "elsewhere"].map(|name| dir.path().join(name));
         std::fs::create_dir(&mount_point).unwrap();
         config.disks.push(DiskConfig {
             id: DiskId(20),
@@ -519,13 +520,13 @@ fn late_mounted_disk_is_not_lost() {
             .disks
             .iter_mut()
             .for_each(|disk_config| disk_config.may_create = false);
-        std::fs::rename(&mount_point, &stash_dir).unwrap();
+        std::fs::rename(&mount_point, &unmounted_contents_dir).unwrap();
         std::fs::create_dir(&mount_point).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
         assert_eq!(node.unopened_disks().len(), 1);
         // Simulate a late mount: replace the empty mount point with the disk's contents.
         std::fs::remove_dir_all(&mount_point).unwrap();
-        std::fs::rename(&stash_dir, &mount_point).unwrap();
+        std::fs::rename(&unmounted_contents_dir, &mount_point).unwrap();
         node.watch_open_disks()
             .wait_for(|open_disks| open_disks.contains_key(&DiskId(20)))
             .await
@@ -540,12 +541,12 @@ fn late_mounted_disk_is_not_lost() {
 }
 
 #[test]
-fn locked_disk_is_served_once_released() {
+fn locked_disk_is_served_once_unlocked() {
     const LOCKED_DISK: DiskId = DiskId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, Provider::Shm);
+        let mut config = test_node_config(&dir, Provider::Shm);
         let locked_dir = dir.path().join("held");
         std::fs::create_dir(&locked_dir).unwrap();
         config.disks.push(DiskConfig {
@@ -595,7 +596,7 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, Provider::Shm);
+        let mut config = test_node_config(&dir, Provider::Shm);
         let read_only_dir = dir.path().join("barred");
         std::fs::create_dir(&read_only_dir).unwrap();
         config.disks.push(DiskConfig {

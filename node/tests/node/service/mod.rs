@@ -34,7 +34,7 @@ fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([3; 32])
 }
 
-fn config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
+fn test_node_config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
     let mut config = NodeConfig::new(CLUSTER, cluster_key(), NODE);
     let endpoint = match provider {
         Provider::Shm => Endpoint::Shm(dir.path().join("fabric.sock")),
@@ -63,7 +63,7 @@ impl NodeFixture {
         let dir = tempfile::tempdir().unwrap();
         let config = NodeConfig {
             staging_bytes,
-            ..config(&dir, provider)
+            ..test_node_config(&dir, provider)
         };
         let node = Some(Node::start(config.clone()).await.unwrap());
         Self {
@@ -91,7 +91,7 @@ impl NodeFixture {
         .unwrap()
     }
 
-    async fn restart(&mut self) {
+    async fn restart_node(&mut self) {
         self.node.take().unwrap().shutdown().await;
         self.node = Some(Node::start(self.config.clone()).await.unwrap());
     }
@@ -101,7 +101,7 @@ struct TestClient {
     rdma_domain: Domain,
     connection: Connection,
     staging_slots: Vec<Remote>,
-    epoch: Epoch,
+    map_epoch: Epoch,
     last_request_id: u32,
 }
 
@@ -115,7 +115,7 @@ impl TestClient {
         provider: Provider,
         hello: &Hello,
     ) -> Result<Self, ConnectError> {
-        let domain = Domain::open(DomainConfig::new(
+        let rdma_domain = Domain::open(DomainConfig::new(
             provider,
             "client",
             cluster_key(),
@@ -126,22 +126,22 @@ impl TestClient {
             private_data: hello.to_bytes(),
             timeout: Duration::from_secs(5),
         };
-        let connection = domain.connect(endpoint, options).await?;
+        let connection = rdma_domain.connect(endpoint, options).await?;
         assert_eq!(
             Hello::from_bytes(connection.peer_private_data()).as_ref(),
             Ok(hello)
         );
         let mut client = Self {
-            rdma_domain: domain,
+            rdma_domain,
             connection,
             staging_slots: Vec::new(),
-            epoch: Epoch(0),
+            map_epoch: Epoch(0),
             last_request_id: 0,
         };
         let FromNode::Slots { slots, epoch } = client.next_message().await.unwrap() else {
             panic!("expected Slots as the first message")
         };
-        (client.staging_slots, client.epoch) = (slots, epoch);
+        (client.staging_slots, client.map_epoch) = (slots, epoch);
         Ok(client)
     }
 
@@ -161,7 +161,7 @@ impl TestClient {
         self.last_request_id
     }
 
-    async fn send(&self, message: &ToNode) {
+    async fn send_message(&self, message: &ToNode) {
         self.connection
             .send(Bytes::from(message.to_bytes()))
             .await
@@ -182,13 +182,13 @@ impl TestClient {
             .await
             .unwrap();
         let length = fill_buffer(&mut buffer);
-        let source = buffer.freeze().slice(0..length).unwrap();
-        let destination = self.staging_slots[usize::from(slot_index)]
+        let record_slice = buffer.freeze().slice(0..length).unwrap();
+        let staging_range = self.staging_slots[usize::from(slot_index)]
             .subrange(0, length as u32)
             .unwrap();
         drop(
             self.connection
-                .post_write(source, destination, Some(u32::from(slot_index)))
+                .post_write(record_slice, staging_range, Some(u32::from(slot_index)))
                 .await
                 .unwrap(),
         );
@@ -199,17 +199,17 @@ impl TestClient {
     async fn next_store_result(&mut self) -> Option<(u16, Result<(), ShardError>)> {
         match self.next_message().await? {
             FromNode::Stored {
-                slot_index: slot,
+                slot_index,
                 result,
                 next_grant,
             } => {
                 let old_grant =
-                    std::mem::replace(&mut self.staging_slots[usize::from(slot)], next_grant);
+                    std::mem::replace(&mut self.staging_slots[usize::from(slot_index)], next_grant);
                 assert_ne!(
                     old_grant.key, next_grant.key,
                     "the slot's new grant must have a new key"
                 );
-                Some((slot, result))
+                Some((slot_index, result))
             }
             other => panic!("expected Stored, found {other:?}"),
         }
@@ -220,10 +220,11 @@ impl TestClient {
         shard_number: u64,
         shard_bytes: usize,
     ) -> Result<(), ShardError> {
-        self.store_on_disk(shard_number, shard_bytes, DISK_ID).await
+        self.store_shard_on_disk(shard_number, shard_bytes, DISK_ID)
+            .await
     }
 
-    async fn store_on_disk(
+    async fn store_shard_on_disk(
         &mut self,
         shard_number: u64,
         shard_bytes: usize,
@@ -242,19 +243,24 @@ impl TestClient {
         &mut self,
         shard: ShardRef,
         offset: u32,
-        bytes: u32,
+        length: u32,
     ) -> Result<(Vec<u8>, ShardChecksums), ShardError> {
         let request_id = self.next_request_id();
-        let buffer = self.rdma_domain.pool().lease(bytes as usize).await.unwrap();
+        let buffer = self
+            .rdma_domain
+            .pool()
+            .lease(length as usize)
+            .await
+            .unwrap();
         let grant = self
             .connection
-            .grant_write(buffer, 0..bytes as usize, GRANT_TTL)
+            .grant_write(buffer, 0..length as usize, GRANT_TTL)
             .unwrap();
-        self.send(&ToNode::Fetch {
+        self.send_message(&ToNode::Fetch {
             request_id,
             shard,
             offset,
-            bytes,
+            bytes: length,
             destination: grant.remote(),
         })
         .await;
@@ -285,7 +291,7 @@ impl TestClient {
             .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
             .unwrap();
         let (epoch, bytes, destination) = (Epoch(epoch), shard_bytes as u32, grant.remote());
-        self.send(&ToNode::FetchAtEpoch {
+        self.send_message(&ToNode::FetchAtEpoch {
             epoch,
             request_id,
             shard,
@@ -313,8 +319,8 @@ impl TestClient {
             .connection
             .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, destination) = (self.epoch, shard_bytes as u32, grant.remote());
-        self.send(&ToNode::FetchUnverified {
+        let (epoch, bytes, destination) = (self.map_epoch, shard_bytes as u32, grant.remote());
+        self.send_message(&ToNode::FetchUnverified {
             epoch,
             request_id,
             shard,
@@ -337,13 +343,13 @@ impl TestClient {
         shard_number: u64,
         shard_bytes: usize,
     ) -> Result<(), ShardError> {
-        let (data, checksums) = self
+        let (payload, checksums) = self
             .fetch_range(shard_ref(shard_number, shard_bytes), 0, shard_bytes as u32)
             .await?;
-        assert!(data == test_payload(shard_number, shard_bytes));
+        assert!(payload == test_payload(shard_number, shard_bytes));
         assert_eq!(
             checksums.block_sums,
-            tenfour_erasure::block_sums(&data).to_vec()
+            tenfour_erasure::block_sums(&payload).to_vec()
         );
         Ok(())
     }

@@ -13,8 +13,8 @@ use tenfour_types::{ClusterId, NodeId};
 /// Returns a cluster map with one node, one disk and one placement group. The placement group
 /// assigns shard 0 to `first_shard_disk`, and all other shards to the test disk.
 fn map_at_epoch(epoch: u64, first_shard_disk: DiskId, node_state: NodeState) -> Arc<ClusterMap> {
-    let make_slot = |index| Slot {
-        disk: if index == 0 {
+    let make_slot = |shard_index| Slot {
+        disk: if shard_index == 0 {
             first_shard_disk
         } else {
             DISK_ID
@@ -43,7 +43,7 @@ fn map_at_epoch(epoch: u64, first_shard_disk: DiskId, node_state: NodeState) -> 
 }
 
 #[test]
-fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
+fn requests_are_rejected_on_stale_epoch_or_out_of_service_node() {
     run_over_each_provider(async |provider| {
         let fixture = NodeFixture::start(provider).await;
         let mut client = fixture.connect_client(provider).await;
@@ -160,7 +160,7 @@ fn protocol_violation_closes_only_that_connection() {
                 _ => {
                     let shards = vec![shard_ref(1, 64); 257];
                     bad_client
-                        .send(&ToNode::Verify {
+                        .send_message(&ToNode::Verify {
                             request_id: 1,
                             shards,
                         })
@@ -179,22 +179,22 @@ fn protocol_violation_closes_only_that_connection() {
 }
 
 #[test]
-fn peers_of_another_cluster_or_for_another_node_are_rejected() {
+fn handshake_with_wrong_cluster_or_node_id_is_rejected() {
     run_over_each_provider(async |provider| {
         let fixture = NodeFixture::start(provider).await;
-        let foreign_hellos =
-            [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(fixture, node)| Hello {
-                cluster: fixture,
+        let mismatched_hellos =
+            [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster_id, node)| Hello {
+                cluster: cluster_id,
                 node,
                 will_store: true,
             });
-        for hello in foreign_hellos {
+        for hello in mismatched_hellos {
             let error = TestClient::connect(fixture.node(), provider, &hello)
                 .await
                 .err();
             assert!(matches!(error, Some(ConnectError::Rejected)), "{error:?}");
         }
-        let domain = Domain::open(DomainConfig::new(
+        let rdma_domain = Domain::open(DomainConfig::new(
             provider,
             "client",
             cluster_key(),
@@ -205,7 +205,7 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
             private_data: b"nonsense".to_vec(),
             timeout: GRANT_TTL,
         };
-        let error = domain
+        let error = rdma_domain
             .connect(&fixture.node().endpoints()[0], options)
             .await
             .err();
@@ -271,10 +271,10 @@ fn twenty_gateways_connect_and_first_three_get_16_staging_slots_each() {
 }
 
 #[test]
-fn too_many_slots_per_peer_is_a_config_error() {
+fn too_many_staging_slots_per_peer_is_a_config_error() {
     run_over_each_provider(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = config(&dir, provider);
+        let mut config = test_node_config(&dir, provider);
         config.slots_per_peer = u16::MAX;
         assert!(
             matches!(Node::start(config).await, Err(StartError::Config(reason)) if reason.contains("slots"))

@@ -41,7 +41,10 @@ fn shard_round_trips_and_survives_restart() {
             ..ClusterMap::default()
         }));
         let mut client = fixture.connect_client(provider).await;
-        assert_eq!((client.staging_slots.len(), client.epoch), (16, Epoch(6)));
+        assert_eq!(
+            (client.staging_slots.len(), client.map_epoch),
+            (16, Epoch(6))
+        );
         let shard_sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
         for (shard_number, shard_bytes) in shard_sizes.into_iter().enumerate() {
             assert_eq!(
@@ -60,7 +63,7 @@ fn shard_round_trips_and_survives_restart() {
                 );
             }
             let block_bytes = CRC_BLOCK_BYTES as u32;
-            let (data, _) = client
+            let (fetched_range, _) = client
                 .fetch_range(
                     shard_ref(3, SHARD_BYTES_MAX),
                     7 * block_bytes,
@@ -69,11 +72,12 @@ fn shard_round_trips_and_survives_restart() {
                 .await
                 .unwrap();
             assert!(
-                data == test_payload(3, SHARD_BYTES_MAX)
-                    [7 * block_bytes as usize..10 * block_bytes as usize]
+                fetched_range
+                    == test_payload(3, SHARD_BYTES_MAX)
+                        [7 * block_bytes as usize..10 * block_bytes as usize]
             );
             if !is_restarted {
-                fixture.restart().await;
+                fixture.restart_node().await;
                 client = fixture.connect_client(provider).await;
             }
         }
@@ -129,7 +133,7 @@ fn concurrent_fetches_all_complete() {
         }
         // Send more fetches than the node can buffer at once.
         let shard_bytes = SHARD_BYTES_MAX;
-        let mut grants = Vec::new();
+        let mut write_grants = Vec::new();
         for request_id in 0..40_u32 {
             let buffer = client.rdma_domain.pool().lease(shard_bytes).await.unwrap();
             let grant = client
@@ -138,7 +142,7 @@ fn concurrent_fetches_all_complete() {
                 .unwrap();
             let shard = shard_ref(u64::from(request_id % 4), shard_bytes);
             client
-                .send(&ToNode::Fetch {
+                .send_message(&ToNode::Fetch {
                     request_id,
                     shard,
                     offset: 0,
@@ -146,14 +150,18 @@ fn concurrent_fetches_all_complete() {
                     destination: grant.remote(),
                 })
                 .await;
-            grants.push(Some(grant));
+            write_grants.push(Some(grant));
         }
         for _ in 0..40 {
             let Some(FromNode::Fetched { request_id, result }) = client.next_message().await else {
                 panic!("expected Fetched")
             };
             assert!(result.is_ok());
-            let received_buffer = grants[request_id as usize].take().unwrap().seal().await;
+            let received_buffer = write_grants[request_id as usize]
+                .take()
+                .unwrap()
+                .seal()
+                .await;
             assert!(
                 received_buffer[..] == test_payload(u64::from(request_id % 4), shard_bytes)[..]
             );
@@ -167,10 +175,10 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
         let fixture = NodeFixture::start(provider).await;
         let mut client = fixture.connect_client(provider).await;
         assert_eq!(
-            client.store_on_disk(1, 4096, DiskId(99)).await,
+            client.store_shard_on_disk(1, 4096, DiskId(99)).await,
             Err(ShardError::UnknownDisk)
         );
-        let record_with_flipped_bit = |offset: usize| {
+        let encode_with_flipped_bit = |offset: usize| {
             move |buffer: &mut Buffer| {
                 let (_, length) = encode_record(buffer, 1, 4096, DISK_ID);
                 buffer[offset] ^= 1;
@@ -183,7 +191,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             (2000, ShardError::ChecksumMismatch),
         ] {
             client
-                .write_to_staging_slot(0, record_with_flipped_bit(offset))
+                .write_to_staging_slot(0, encode_with_flipped_bit(offset))
                 .await;
             assert_eq!(
                 client.next_store_result().await,
@@ -262,10 +270,10 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
                 .unwrap_err(),
             ShardError::NotFound
         );
-        let request = client.next_request_id();
+        let request_id = client.next_request_id();
         client
-            .send(&ToNode::Verify {
-                request_id: request,
+            .send_message(&ToNode::Verify {
+                request_id,
                 shards: vec![shard_ref(1, 4096), shard_ref(2, 4096), unknown_disk_shard],
             })
             .await;
@@ -277,25 +285,25 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
         assert_eq!(
             client.next_message().await,
             Some(FromNode::Verified {
-                request_id: request,
+                request_id,
                 results
             })
         );
         client
-            .send(&ToNode::Verify {
-                request_id: request,
+            .send_message(&ToNode::Verify {
+                request_id,
                 shards: Vec::new(),
             })
             .await;
         assert_eq!(
             client.next_message().await,
             Some(FromNode::Verified {
-                request_id: request,
+                request_id,
                 results: Vec::new()
             })
         );
         // Repair is not running on this node, so the node rejects requests to reconstruct a shard.
-        let (row, index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
+        let (stripe_row, index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
         let buffer = client.rdma_domain.pool().lease(4096).await.unwrap();
         let grant = client
             .connection
@@ -303,45 +311,41 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
             .unwrap();
         let error_response = |error| {
             Some(FromNode::Fetched {
-                request_id: request,
+                request_id,
                 result: Err(error),
             })
         };
-        let destination = grant.remote();
+        let shard_destination = grant.remote();
         client
-            .send(&ToNode::Reconstruct {
-                request_id: request,
-                row: row.clone(),
+            .send_message(&ToNode::Reconstruct {
+                request_id,
+                stripe_row: stripe_row.clone(),
                 index,
-                destination,
+                destination: shard_destination,
             })
             .await;
         assert_eq!(
             client.next_message().await,
             error_response(ShardError::Overloaded)
         );
-        let destination = destination.subrange(0, 64).unwrap();
+        let too_small_destination = shard_destination.subrange(0, 64).unwrap();
         client
-            .send(&ToNode::Reconstruct {
-                request_id: request,
-                row,
+            .send_message(&ToNode::Reconstruct {
+                request_id,
+                stripe_row,
                 index,
-                destination,
+                destination: too_small_destination,
             })
             .await;
         assert_eq!(
             client.next_message().await,
             error_response(ShardError::Malformed)
         );
-        client
-            .send(&ToNode::Status {
-                request_id: request,
-            })
-            .await;
+        client.send_message(&ToNode::Status { request_id }).await;
         assert_eq!(
             client.next_message().await,
             Some(FromNode::Status {
-                request_id: request,
+                request_id,
                 disks: fixture.node().disk_statuses()
             })
         );
@@ -349,7 +353,7 @@ fn invalid_request_returns_error_and_staging_slot_stays_usable() {
 }
 
 #[test]
-fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
+fn unverified_fetch_skips_payload_check_until_shard_is_marked_damaged() {
     run_over_each_provider(async |provider| {
         let (shard_bytes, fixture) = (40_000, NodeFixture::start(provider).await);
         let disk_store = fixture.node().disk(DISK_ID).unwrap();
@@ -361,45 +365,47 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
             test_payload(1, shard_bytes),
             tenfour_erasure::block_sums(&test_payload(1, shard_bytes)).to_vec(),
         );
-        let (data, checksums) = client
+        let (payload, checksums) = client
             .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await
             .unwrap();
-        assert!((data, checksums.block_sums) == expected_payload_and_checksums);
+        assert!((payload, checksums.block_sums) == expected_payload_and_checksums);
 
         let segment_path = fixture.config.disks[0].dir.join(segment_file_name(0));
-        let file = File::options()
+        let segment_file = File::options()
             .read(true)
             .write(true)
             .open(segment_path)
             .unwrap();
-        let flip_bit = |offset: usize| {
-            let (mut byte, offset) = ([0], u64::from(FIRST_RECORD_OFFSET) + offset as u64);
-            file.read_exact_at(&mut byte, offset).unwrap();
-            file.write_all_at(&[byte[0] ^ 8], offset).unwrap();
+        let flip_bit = |offset_from_first_record: usize| {
+            let (mut byte, file_offset) = (
+                [0],
+                u64::from(FIRST_RECORD_OFFSET) + offset_from_first_record as u64,
+            );
+            segment_file.read_exact_at(&mut byte, file_offset).unwrap();
+            segment_file
+                .write_all_at(&[byte[0] ^ 8], file_offset)
+                .unwrap();
         };
         flip_bit(payload_offset_bytes(shard_bytes) + 20_000);
-        let (data, checksums) = client
+        let (payload, checksums) = client
             .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await
             .unwrap();
         assert!(
-            data != expected_payload_and_checksums.0
+            payload != expected_payload_and_checksums.0
                 && checksums.block_sums == expected_payload_and_checksums.1
         );
         assert_eq!(disk_store.damaged_keys(), []);
-        let (request, shards) = (client.next_request_id(), vec![shard_ref(1, shard_bytes)]);
+        let (request_id, shards) = (client.next_request_id(), vec![shard_ref(1, shard_bytes)]);
         client
-            .send(&ToNode::Verify {
-                request_id: request,
-                shards,
-            })
+            .send_message(&ToNode::Verify { request_id, shards })
             .await;
         let results = vec![Err(ShardError::Damaged)];
         assert_eq!(
             client.next_message().await,
             Some(FromNode::Verified {
-                request_id: request,
+                request_id,
                 results
             })
         );

@@ -2,11 +2,12 @@
 //! the background. The disk accepts writes and returns the shards indexed so far. It never reports
 //! an unindexed shard as missing.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::damaged::{retry_until_rebuilt, retry_while_overloaded};
 use crate::support::{
-    DiskFixture, TestStore, create_disk_store, delete, fetch_and_check, key, open,
-    open_with_backfill, start_shard_write, store, test_disk_settings, verify_on_disk, wait,
+    DiskFixture, TestStore, create_disk_store, delete_keys, fetch_and_check, open_disk_store,
+    open_with_backfill, recv_with_timeout, shard_key, start_shard_write, store, test_disk_settings,
+    verify_on_disk,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk as _, Faults};
@@ -25,12 +26,12 @@ fn slow_read_faults() -> Faults {
 
 fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
     let result_receivers: Vec<_> = shard_numbers
-        .map(|number| start_shard_write(disk_store, number, SMALL_BYTES))
+        .map(|shard_number| start_shard_write(disk_store, shard_number, SMALL_SHARD_BYTES))
         .collect();
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
 }
 
@@ -38,10 +39,10 @@ fn delete_shards(
     disk_store: &TestStore,
     shard_numbers: impl Iterator<Item = u64>,
 ) -> Result<(), ShardError> {
-    delete(
+    delete_keys(
         disk_store,
         shard_numbers
-            .map(|number| key(number, SMALL_BYTES))
+            .map(|shard_number| shard_key(shard_number, SMALL_SHARD_BYTES))
             .collect(),
     )
 }
@@ -55,11 +56,11 @@ fn assert_shards_after_rebuild(
 ) {
     let present_numbers = shard_numbers.clone().filter(|number| is_present(*number));
     let mut expected_keys: Vec<_> = present_numbers
-        .map(|number| key(number, SMALL_BYTES))
+        .map(|number| shard_key(number, SMALL_SHARD_BYTES))
         .collect();
     expected_keys.sort_unstable();
-    for number in shard_numbers {
-        let expected_result = if is_present(number) {
+    for shard_number in shard_numbers {
+        let expected_result = if is_present(shard_number) {
             Ok(())
         } else {
             Err(ShardError::NotFound)
@@ -67,18 +68,18 @@ fn assert_shards_after_rebuild(
         assert_eq!(
             retry_until_rebuilt(disk_store, || fetch_and_check(
                 disk_store,
-                number,
-                SMALL_BYTES
+                shard_number,
+                SMALL_SHARD_BYTES
             )),
             expected_result,
-            "shard {number}"
+            "shard {shard_number}"
         );
     }
-    let listed_copies = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 10_000))
+    let listed_shards = retry_until_rebuilt(disk_store, || disk_store.list_copies(None, 10_000))
         .unwrap()
         .copies;
     assert_eq!(
-        listed_copies
+        listed_shards
             .iter()
             .map(|copy| copy.key)
             .collect::<Vec<_>>(),
@@ -103,29 +104,29 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     // The most recently written shards are indexed last.
     assert_eq!(
         (
-            fetch_and_check(&disk_store, 998, SMALL_BYTES),
-            verify_on_disk(&disk_store, 998, SMALL_BYTES)
+            fetch_and_check(&disk_store, 998, SMALL_SHARD_BYTES),
+            verify_on_disk(&disk_store, 998, SMALL_SHARD_BYTES)
         ),
         (overloaded_result, overloaded_result)
     );
     assert_eq!(
         (
-            fetch_and_check(&disk_store, 999, SMALL_BYTES),
-            fetch_and_check(&disk_store, 5000, SMALL_BYTES)
+            fetch_and_check(&disk_store, 999, SMALL_SHARD_BYTES),
+            fetch_and_check(&disk_store, 5000, SMALL_SHARD_BYTES)
         ),
         (overloaded_result, overloaded_result)
     );
     assert_eq!(
         (
-            store(&disk_store, 1000, SMALL_BYTES),
-            fetch_and_check(&disk_store, 1000, SMALL_BYTES)
+            store(&disk_store, 1000, SMALL_SHARD_BYTES),
+            fetch_and_check(&disk_store, 1000, SMALL_SHARD_BYTES)
         ),
         (Ok(()), Ok(()))
     );
     assert_eq!(
         (
-            store(&disk_store, 997, SMALL_BYTES),
-            fetch_and_check(&disk_store, 997, SMALL_BYTES)
+            store(&disk_store, 997, SMALL_SHARD_BYTES),
+            fetch_and_check(&disk_store, 997, SMALL_SHARD_BYTES)
         ),
         (Ok(()), Ok(()))
     );
@@ -137,7 +138,7 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     assert!(
         disk_store.list_copies(None, 10).is_err()
             && disk_store
-                .find_missing(vec![key(998, SMALL_BYTES)])
+                .find_missing(vec![shard_key(998, SMALL_SHARD_BYTES)])
                 .is_err()
     );
     assert!(
@@ -149,7 +150,7 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     assert_shards_after_rebuild(&disk_store, is_present, 0..1001);
     assert_eq!(delete_shards(&disk_store, [997].into_iter()), Ok(()));
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert_shards_after_rebuild(
         &disk_store,
         |number| is_present(number) && number != 997,
@@ -157,16 +158,16 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     );
 }
 
-/// Waits until the index rebuild has scanned at least `segment_count` segments. Returns the total
+/// Waits until the index rebuild has scanned at least `min_scanned_count` segments. Returns the total
 /// number of segments that it must scan.
-fn wait_for_scanned_segments(disk_store: &TestStore, segment_count: u64) -> u64 {
+fn wait_for_scanned_segments(disk_store: &TestStore, min_scanned_count: u64) -> u64 {
     loop {
         let progress = disk_store
             .rebuild_progress()
             .expect("the rebuild should still be running");
         match progress.segment_counts() {
             (segments_scanned, total_segments)
-                if total_segments > 0 && segments_scanned >= segment_count =>
+                if total_segments > 0 && segments_scanned >= min_scanned_count =>
             {
                 return total_segments;
             }
@@ -196,12 +197,12 @@ fn index_rebuild_resumes_after_restart() {
         fixture.disk.set_faults(slow_read_faults());
         let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
         assert_eq!(
-            fetch_and_check(&disk_store, 1501, SMALL_BYTES),
+            fetch_and_check(&disk_store, 1501, SMALL_SHARD_BYTES),
             Ok(()),
             "shards stored during the rebuild should be available immediately"
         );
         assert_eq!(
-            fetch_and_check(&disk_store, 1499, SMALL_BYTES),
+            fetch_and_check(&disk_store, 1499, SMALL_SHARD_BYTES),
             Err(ShardError::Overloaded)
         );
         let remaining_segments = wait_for_scanned_segments(&disk_store, 0);
@@ -214,7 +215,7 @@ fn index_rebuild_resumes_after_restart() {
         assert_shards_after_rebuild(&disk_store, is_present, 0..1510);
         drop(disk_store);
         assert_shards_after_rebuild(
-            &open(fixture.disk.clone(), disk_settings).unwrap(),
+            &open_disk_store(fixture.disk.clone(), disk_settings).unwrap(),
             is_present,
             0..1510,
         );
@@ -222,7 +223,7 @@ fn index_rebuild_resumes_after_restart() {
 }
 
 #[test]
-fn foreground_replay_finishes_interrupted_rebuild() {
+fn opening_without_backfill_finishes_interrupted_rebuild() {
     let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 100));
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
@@ -235,7 +236,7 @@ fn foreground_replay_finishes_interrupted_rebuild() {
     store_shards(&disk_store, 1000..1200);
     drop(disk_store);
     fixture.disk.set_faults(Faults::default());
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(disk_store.status().shards, 900);
     assert_shards_after_rebuild(&disk_store, |number| number >= 300, 0..1200);
 }
@@ -252,28 +253,28 @@ fn unindexed_segment_is_not_reused() {
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     // Write more shards than fit on the disk.
     let result_receivers: Vec<_> = (1000..2000)
-        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_SHARD_BYTES))
         .collect();
-    let stored_numbers: Vec<u64> = (1000..)
+    let stored_shard_numbers: Vec<u64> = (1000..)
         .zip(&result_receivers)
-        .filter(|(_, receiver)| wait(receiver) == Ok(()))
+        .filter(|(_, receiver)| recv_with_timeout(receiver) == Ok(()))
         .map(|(number, _)| number)
         .collect();
     fixture.disk.set_faults(Faults::default());
     assert!(
-        !stored_numbers.is_empty() && stored_numbers.len() < 1000,
+        !stored_shard_numbers.is_empty() && stored_shard_numbers.len() < 1000,
         "{} shards fit on the disk",
-        stored_numbers.len()
+        stored_shard_numbers.len()
     );
-    for number in (0..400).chain(stored_numbers) {
+    for shard_number in (0..400).chain(stored_shard_numbers) {
         assert_eq!(
             retry_until_rebuilt(&disk_store, || fetch_and_check(
                 &disk_store,
-                number,
-                SMALL_BYTES
+                shard_number,
+                SMALL_SHARD_BYTES
             )),
             Ok(()),
-            "shard {number}"
+            "shard {shard_number}"
         );
     }
 }
@@ -291,7 +292,7 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     fixture.cut_power(0, None);
     let file_names = fixture.disk.file_names();
     let used_segment_count = (0..)
-        .take_while(|number| file_names.contains(&segment_file_name(*number)))
+        .take_while(|segment_number| file_names.contains(&segment_file_name(*segment_number)))
         .count() as u64;
     assert!(used_segment_count >= 200, "{used_segment_count} segments");
     let used_bytes = (1 << 50) - fixture.disk.free_bytes().unwrap();
@@ -331,12 +332,12 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     assert_shards_after_rebuild(&disk_store, |_| true, 0..300);
     assert_eq!(delete_shards(&disk_store, 250..300), Ok(()));
     assert_eq!(
-        retry_while_overloaded(|| fetch_and_check(&disk_store, 299, SMALL_BYTES)),
+        retry_while_overloaded(|| fetch_and_check(&disk_store, 299, SMALL_SHARD_BYTES)),
         Err(ShardError::NotFound)
     );
     drop(disk_store);
     assert_shards_after_rebuild(
-        &open(fixture.disk.clone(), disk_settings).unwrap(),
+        &open_disk_store(fixture.disk.clone(), disk_settings).unwrap(),
         |number| number < 250,
         0..300,
     );

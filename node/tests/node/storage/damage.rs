@@ -4,10 +4,10 @@
 //! Each shard is stored as one record in a segment file. A segment with an unusable header is
 //! *quarantined*: its file is renamed and kept. A *poisoned* disk has been taken out of service.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::support::{
-    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, fetch_range, key,
-    open, store, test_disk_settings, verify_on_disk,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, fetch_and_check, fetch_range,
+    open_disk_store, shard_key, store, test_disk_settings, verify_on_disk,
 };
 use std::time::Duration;
 use tenfour_node::disk::Faults;
@@ -30,8 +30,8 @@ fn flipped_bit_damages_only_its_record() {
             let disk_store =
                 create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4))
                     .unwrap();
-            for number in 0..3 {
-                assert_eq!(store(&disk_store, number, shard_bytes), Ok(()));
+            for shard_number in 0..3 {
+                assert_eq!(store(&disk_store, shard_number, shard_bytes), Ok(()));
             }
             let offset_in_segment = FIRST_RECORD_OFFSET as usize + record_len + offset_in_record;
             fixture
@@ -45,7 +45,8 @@ fn flipped_bit_damages_only_its_record() {
                 // At startup, a record in the last segment that fails verification is treated as a
                 // torn write and dropped.
                 (
-                    open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap(),
+                    open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4))
+                        .unwrap(),
                     ShardError::NotFound,
                 )
             } else {
@@ -83,7 +84,8 @@ fn record_erased_as_torn_is_reported_to_repair() {
     let (mut fixture, shard_bytes) = (DiskFixture::new(), 40_000 / 64 * 64);
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
+    (0..3)
+        .for_each(|shard_number| assert_eq!(store(&disk_store, shard_number, shard_bytes), Ok(())));
     let corrupted_offset = FIRST_RECORD_OFFSET as usize + record_bytes(shard_bytes) + 30_000;
     fixture
         .disk
@@ -92,25 +94,26 @@ fn record_erased_as_torn_is_reported_to_repair() {
         });
     drop(disk_store);
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(disk_store.damaged_keys(), [key(1, shard_bytes)]);
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(disk_store.damaged_keys(), [shard_key(1, shard_bytes)]);
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     assert_eq!(disk_store.damaged_keys(), []);
 }
 
 #[test]
-fn torn_copy_never_replaces_earlier_intact_copy() {
+fn torn_record_never_replaces_earlier_intact_record() {
     let (mut fixture, shard_bytes) = (DiskFixture::new(), 40_000 / 64 * 64);
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     // Make the disk store write a second record for shard 1, as compaction or repair would. Then
     // write shard 2.
-    disk_store.mark_missing(key(1, shard_bytes));
+    disk_store.mark_missing(shard_key(1, shard_bytes));
     assert_eq!(
         (
             store(&disk_store, 1, shard_bytes),
-            store(&disk_store, 2, SMALL_BYTES)
+            store(&disk_store, 2, SMALL_SHARD_BYTES)
         ),
         (Ok(()), Ok(()))
     );
@@ -125,15 +128,17 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     // longer in the last segment, so recovery does not verify its payload.
     for _ in 0..2 {
         fixture.cut_power(0, None);
-        let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
+        let disk_store =
+            open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 8)).unwrap();
         assert_eq!(
             (
                 fetch_and_check(&disk_store, 1, shard_bytes),
-                fetch_and_check(&disk_store, 2, SMALL_BYTES)
+                fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES)
             ),
             (Ok(()), Ok(()))
         );
-        (10..80).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+        (10..80)
+            .for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     }
 }
 
@@ -144,13 +149,15 @@ fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
     // Test an unreadable block in the second record's payload, and then one in the last record's
     // header.
     for (offset_from_first_record, affected_shard_number, expected_damaged_keys) in [
-        (record_len + 8192, 1, vec![key(1, shard_bytes)]),
+        (record_len + 8192, 1, vec![shard_key(1, shard_bytes)]),
         (2 * record_len, 2, vec![]),
     ] {
         let mut fixture = DiskFixture::new();
         let disk_store =
             create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-        (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
+        (0..3).for_each(|shard_number| {
+            assert_eq!(store(&disk_store, shard_number, shard_bytes), Ok(()));
+        });
         drop(disk_store);
         fixture.cut_power(0, None);
         let unreadable_offset =
@@ -159,18 +166,20 @@ fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
             unreadable_offset,
             ..Faults::default()
         });
-        let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+        let disk_store =
+            open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
         assert_eq!(disk_store.damaged_keys(), expected_damaged_keys);
         assert!(fetch_and_check(&disk_store, affected_shard_number, shard_bytes).is_err());
         assert_eq!(store(&disk_store, 3, shard_bytes), Ok(()));
         drop(disk_store);
         fixture.cut_power(0, None);
-        let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-        (0..4).for_each(|number| {
+        let disk_store =
+            open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+        (0..4).for_each(|shard_number| {
             assert_eq!(
-                fetch_and_check(&disk_store, number, shard_bytes),
+                fetch_and_check(&disk_store, shard_number, shard_bytes),
                 Ok(()),
-                "shard {number}, after shard {affected_shard_number} was unreadable"
+                "shard {shard_number}, after shard {affected_shard_number} was unreadable"
             );
         });
     }
@@ -189,11 +198,11 @@ fn only_requested_blocks_are_verified() {
             contents[FIRST_RECORD_OFFSET as usize + 50_000] ^= 1;
         });
     let block_bytes = CRC_BLOCK_BYTES as u32;
-    assert!(fetch_range(&disk_store, key(1, shard_bytes), 0, block_bytes).is_ok());
+    assert!(fetch_range(&disk_store, shard_key(1, shard_bytes), 0, block_bytes).is_ok());
     assert_eq!(
         fetch_range(
             &disk_store,
-            key(1, shard_bytes),
+            shard_key(1, shard_bytes),
             3 * block_bytes,
             block_bytes
         ),
@@ -202,7 +211,7 @@ fn only_requested_blocks_are_verified() {
     assert!(
         fetch_range(
             &disk_store,
-            key(1, shard_bytes),
+            shard_key(1, shard_bytes),
             4 * block_bytes,
             block_bytes
         )
@@ -215,22 +224,24 @@ fn lost_and_misdirected_writes_are_detected() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
     // Simulate a lost write: the disk acknowledges the write, but the space still holds zeroes.
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
         writes_before_lost_write: Some(0),
         ..Faults::default()
     });
-    assert_eq!(store(&disk_store, 3, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 3, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
-        fetch_and_check(&disk_store, 3, SMALL_BYTES),
+        fetch_and_check(&disk_store, 3, SMALL_SHARD_BYTES),
         Err(ShardError::Damaged)
     );
     // Simulate a misdirected write: an intact record ends up in the wrong place.
-    let (first_record_offset, record_len) =
-        (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
+    let (first_record_offset, record_len) = (
+        FIRST_RECORD_OFFSET as usize,
+        record_bytes(SMALL_SHARD_BYTES),
+    );
     fixture
         .disk
         .corrupt_file(&segment_file_name(0), |contents| {
@@ -240,10 +251,10 @@ fn lost_and_misdirected_writes_are_detected() {
             );
         });
     assert_eq!(
-        fetch_and_check(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::Damaged)
     );
-    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
 }
 
 #[test]
@@ -251,12 +262,14 @@ fn misdirected_block_damages_only_the_record_it_hit() {
     let mut fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     drop(disk_store);
     // Copy the ninth record's header over the third record's. The copied header has a higher
     // sequence number than the records that follow it.
-    let (first_record_offset, record_len) =
-        (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
+    let (first_record_offset, record_len) = (
+        FIRST_RECORD_OFFSET as usize,
+        record_bytes(SMALL_SHARD_BYTES),
+    );
     let (source_offset, destination_offset) = (
         first_record_offset + 8 * record_len,
         first_record_offset + 2 * record_len,
@@ -267,9 +280,10 @@ fn misdirected_block_damages_only_the_record_it_hit() {
             contents.copy_within(source_offset..source_offset + 4096, destination_offset);
         });
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     let lost_shard_numbers: Vec<_> = (0..10)
-        .filter(|number| fetch_and_check(&disk_store, *number, SMALL_BYTES) != Ok(()))
+        .filter(|number| fetch_and_check(&disk_store, *number, SMALL_SHARD_BYTES) != Ok(()))
         .collect();
     assert_eq!(lost_shard_numbers, [2]);
 }
@@ -279,21 +293,21 @@ fn read_error_fails_only_that_read() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.disk.set_faults(Faults {
         fail_reads: true,
         ..Faults::default()
     });
     assert_eq!(
-        fetch_and_check(&disk_store, 1, SMALL_BYTES),
+        fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::DiskIo)
     );
     assert_eq!(
-        verify_on_disk(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::DiskIo)
     );
     fixture.disk.set_faults(Faults::default());
-    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     assert!(disk_store.status().healthy);
 }
 
@@ -302,17 +316,17 @@ fn damaged_segment_header_affects_no_other_segment() {
     let mut fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 8);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
-    for number in 0..150 {
-        assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
+    for shard_number in 0..150 {
+        assert_eq!(store(&disk_store, shard_number, SMALL_SHARD_BYTES), Ok(()));
     }
     drop(disk_store);
     fixture
         .disk
         .corrupt_file(&segment_file_name(0), |contents| contents[..4096].fill(0));
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
-        (0..150).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())),
+        (0..150).all(|number| fetch_and_check(&disk_store, number, SMALL_SHARD_BYTES) == Ok(())),
         "the store must fall back to the second copy of the segment header"
     );
     drop(disk_store);
@@ -320,13 +334,13 @@ fn damaged_segment_header_affects_no_other_segment() {
         .disk
         .corrupt_file(&segment_file_name(0), |contents| contents[..8192].fill(0));
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    let lost_count = (0..150)
-        .filter(|number| fetch_and_check(&disk_store, *number, SMALL_BYTES) != Ok(()))
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    let lost_shard_count = (0..150)
+        .filter(|number| fetch_and_check(&disk_store, *number, SMALL_SHARD_BYTES) != Ok(()))
         .count();
     assert_eq!(
-        lost_count as u32,
-        (SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_BYTES) as u32
+        lost_shard_count as u32,
+        (SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_SHARD_BYTES) as u32
     );
     assert!(
         fixture
@@ -336,8 +350,8 @@ fn damaged_segment_header_affects_no_other_segment() {
             .any(|name| name.starts_with("damaged-")),
         "the segment must be quarantined, not removed"
     );
-    assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
-    assert_eq!(fetch_and_check(&disk_store, 0, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 0, SMALL_SHARD_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 0, SMALL_SHARD_BYTES), Ok(()));
 }
 
 #[test]
@@ -345,9 +359,9 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
     let (mut fixture, disk_settings) = (DiskFixture::new(), test_disk_settings(SEGMENT_BYTES, 8));
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let records_per_segment =
-        u64::from(SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_BYTES) as u64;
+        u64::from(SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_SHARD_BYTES) as u64;
     (0..records_per_segment + 5)
-        .for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+        .for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     // Wait for the next segment to be preallocated.
     while !fixture.disk.file_names().contains(&segment_file_name(2)) {
         std::thread::sleep(Duration::from_millis(10));
@@ -359,7 +373,7 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
         .disk
         .corrupt_file(&segment_file_name(1), |contents| contents[..8192].fill(0));
     for previous_open_count in 0..3 {
-        let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+        let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         assert_eq!(
             disk_store.status().shards,
             records_per_segment,
@@ -368,24 +382,24 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
         assert!((0..records_per_segment).all(|number| fetch_and_check(
             &disk_store,
             number,
-            SMALL_BYTES
+            SMALL_SHARD_BYTES
         ) == Ok(())));
     }
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert_eq!(store(&disk_store, 1000, SMALL_BYTES), Ok(()));
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    assert_eq!(store(&disk_store, 1000, SMALL_SHARD_BYTES), Ok(()));
     drop(disk_store);
     // Simulate a crash before the next checkpoint of the shard index, by restoring the saved index.
     fixture.cut_power(0, Some(&checkpointed_index_dir));
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         (0..records_per_segment)
             .chain([1000])
-            .all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
+            .all(|number| fetch_and_check(&disk_store, number, SMALL_SHARD_BYTES) == Ok(()))
     );
 }
 
 #[test]
-fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
+fn one_unreadable_segment_header_quarantines_but_many_prevent_opening_disk() {
     let (fixture, shard_bytes, disk_settings) = (
         DiskFixture::new(),
         40_000 / 64 * 64,
@@ -399,7 +413,7 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
             fail_segment_reads: (failing_segment_count, failing_read_count),
             ..Faults::default()
         });
-        let result = open(fixture.disk.clone(), disk_settings);
+        let result = open_disk_store(fixture.disk.clone(), disk_settings);
         fixture.disk.set_faults(Faults::default());
         result
     };
@@ -455,25 +469,32 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
 }
 
 #[test]
-fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
+fn one_unreadable_shard_is_queued_for_repair_but_many_poison_the_disk() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     fixture.disk.set_faults(Faults {
         fail_reads: true,
         ..Faults::default()
     });
     assert!(
-        (0..20).all(|_| verify_on_disk(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskIo))
+        (0..20)
+            .all(|_| verify_on_disk(&disk_store, 0, SMALL_SHARD_BYTES) == Err(ShardError::DiskIo))
     );
     assert_eq!(
-        fetch_and_check(&disk_store, 1, SMALL_BYTES),
+        fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::DiskIo)
     );
     let mut damaged_keys = disk_store.damaged_keys();
     damaged_keys.sort_unstable();
-    assert_eq!(damaged_keys, [key(0, SMALL_BYTES), key(1, SMALL_BYTES)]);
+    assert_eq!(
+        damaged_keys,
+        [
+            shard_key(0, SMALL_SHARD_BYTES),
+            shard_key(1, SMALL_SHARD_BYTES)
+        ]
+    );
     assert!(
         !disk_store.is_poisoned(),
         "a few unreadable shards must not poison the disk"
@@ -481,9 +502,9 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
 
     // A shard is removed from `damaged_keys` when it passes verification or is stored again.
     fixture.disk.set_faults(Faults::default());
-    assert_eq!(verify_on_disk(&disk_store, 0, SMALL_BYTES), Ok(()));
-    assert_eq!(disk_store.damaged_keys(), [key(1, SMALL_BYTES)]);
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(verify_on_disk(&disk_store, 0, SMALL_SHARD_BYTES), Ok(()));
+    assert_eq!(disk_store.damaged_keys(), [shard_key(1, SMALL_SHARD_BYTES)]);
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
         (disk_store.damaged_keys(), disk_store.status().shards),
         (Vec::new(), 10)
@@ -493,13 +514,11 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
         fail_reads: true,
         ..Faults::default()
     });
-    assert!(
-        (0..8)
-            .all(|number| verify_on_disk(&disk_store, number, SMALL_BYTES)
-                == Err(ShardError::DiskIo))
-    );
+    assert!((0..8).all(
+        |number| verify_on_disk(&disk_store, number, SMALL_SHARD_BYTES) == Err(ShardError::DiskIo)
+    ));
     assert_eq!(
-        verify_on_disk(&disk_store, 8, SMALL_BYTES),
+        verify_on_disk(&disk_store, 8, SMALL_SHARD_BYTES),
         Err(ShardError::DiskIo)
     );
     assert!(
@@ -513,19 +532,22 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
 }
 
 #[test]
-fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
+fn damaged_keys_include_missing_shards_and_exclude_unreferenced_ones() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
-    let (present_key, missing_key) = (key(1, SMALL_BYTES), key(2, SMALL_BYTES));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
+    let (present_key, missing_key) = (
+        shard_key(1, SMALL_SHARD_BYTES),
+        shard_key(2, SMALL_SHARD_BYTES),
+    );
     assert_eq!(
         disk_store.find_missing(vec![present_key, missing_key]),
         Ok(vec![missing_key])
     );
     disk_store.mark_missing(missing_key);
     assert_eq!(disk_store.damaged_keys(), [missing_key]);
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
         (
             disk_store.damaged_keys(),
@@ -540,31 +562,31 @@ fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
             contents[FIRST_RECORD_OFFSET as usize + 200] ^= 1;
         });
     assert_eq!(
-        verify_on_disk(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::Damaged)
     );
     assert_eq!(disk_store.damaged_keys(), [present_key]);
     disk_store.mark_unreferenced(&present_key);
     assert_eq!(disk_store.damaged_keys(), []);
     assert_eq!(
-        store(&disk_store, 1, SMALL_BYTES),
+        store(&disk_store, 1, SMALL_SHARD_BYTES),
         Ok(()),
         "the write must not be skipped as a duplicate of the damaged record"
     );
-    assert_eq!(verify_on_disk(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(verify_on_disk(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
 }
 
 #[test]
-fn writes_are_not_deduplicated_when_damage_list_overflows() {
+fn writes_are_not_deduplicated_when_damaged_key_list_overflows() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
-    for counter in 1000..1000 + (64 << 10) {
-        let present_key = key(1, SMALL_BYTES);
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
+    for stripe_counter in 1000..1000 + (64 << 10) {
+        let present_key = shard_key(1, SMALL_SHARD_BYTES);
         disk_store.mark_missing(ShardKey {
             stripe: StripeId {
-                counter,
+                counter: stripe_counter,
                 ..present_key.stripe
             },
             ..present_key
@@ -576,24 +598,24 @@ fn writes_are_not_deduplicated_when_damage_list_overflows() {
             contents[FIRST_RECORD_OFFSET as usize + 200] ^= 1;
         });
     assert_eq!(
-        verify_on_disk(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::Damaged)
     );
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
-        verify_on_disk(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_SHARD_BYTES),
         Ok(()),
         "the second write must replace the damaged record"
     );
 }
 
 #[test]
-fn copies_in_lost_segment_are_listed_until_tombstoned() {
+fn shards_in_lost_segment_are_listed_until_deleted() {
     let mut fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 8);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..60 {
-        assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
+        assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(()));
     }
     drop(disk_store);
     fixture
@@ -601,17 +623,19 @@ fn copies_in_lost_segment_are_listed_until_tombstoned() {
         .corrupt_file(&segment_file_name(0), |contents| contents[..8192].fill(0));
     let index_dir = fixture.index_dir();
     fixture.cut_power(0, Some(&index_dir));
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(disk_store.list_copies(None, 100).unwrap().copies.len(), 60);
     assert_eq!(
-        disk_store.find_missing(vec![key(0, SMALL_BYTES)]),
-        Ok(vec![key(0, SMALL_BYTES)]),
+        disk_store.find_missing(vec![shard_key(0, SMALL_SHARD_BYTES)]),
+        Ok(vec![shard_key(0, SMALL_SHARD_BYTES)]),
         "scrub must see the shard as missing"
     );
     assert_eq!(
-        delete(
+        delete_keys(
             &disk_store,
-            (0..60).map(|number| key(number, SMALL_BYTES)).collect()
+            (0..60)
+                .map(|number| shard_key(number, SMALL_SHARD_BYTES))
+                .collect()
         ),
         Ok(())
     );

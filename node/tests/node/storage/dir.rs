@@ -1,10 +1,10 @@
 //! Tests that the disk store rejects a directory that belongs to another disk, and detects when its
 //! own directory is removed or replaced.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::support::{
-    CLUSTER, DISK_ID, DiskFixture, NODE, create_disk_store, open, remove_dir_with_retries, store,
-    test_disk_settings,
+    CLUSTER, DISK_ID, DiskFixture, NODE, create_disk_store, open_disk_store,
+    remove_dir_with_retries, store, test_disk_settings,
 };
 use tenfour_node::disk::{Faults, RealDisk};
 use tenfour_node::store::{DiskSettings, OpenError, SUPERBLOCK_FILE_NAME};
@@ -12,14 +12,14 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{ClusterId, DiskId, NodeId};
 
 #[test]
-fn removed_directory_is_detected_before_acknowledgement() {
+fn removed_directory_is_detected_before_write_is_acknowledged() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.disk.remove_dir();
     assert_eq!(
-        store(&disk_store, 2, SMALL_BYTES),
+        store(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::DiskOutOfService)
     );
     assert!(disk_store.is_poisoned());
@@ -27,7 +27,7 @@ fn removed_directory_is_detected_before_acknowledgement() {
 
 #[test]
 fn removed_moved_or_replaced_real_directory_is_detected() {
-    for case in ["removed", "moved", "replaced", "linked"] {
+    for directory_change in ["removed", "moved", "replaced", "linked"] {
         let dir = tempfile::tempdir().unwrap();
         let disk_dir = dir.path().join("target");
         std::fs::create_dir(&disk_dir).unwrap();
@@ -36,8 +36,8 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
             test_disk_settings(8 << 20, 4),
         )
         .unwrap();
-        assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
-        match case {
+        assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
+        match directory_change {
             "removed" => remove_dir_with_retries(&disk_dir),
             "moved" => std::fs::rename(&disk_dir, dir.path().join("elsewhere")).unwrap(),
             "linked" => {
@@ -60,11 +60,11 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
             }
         }
         assert_eq!(
-            store(&disk_store, 2, SMALL_BYTES),
+            store(&disk_store, 2, SMALL_SHARD_BYTES),
             Err(ShardError::DiskOutOfService),
-            "{case}"
+            "{directory_change}"
         );
-        assert!(disk_store.poison_reason().is_some(), "{case}");
+        assert!(disk_store.poison_reason().is_some(), "{directory_change}");
     }
 }
 
@@ -74,12 +74,12 @@ fn directory_without_matching_superblock_is_rejected() {
     let open_disk = || RealDisk::open(dir.path()).unwrap();
     let disk_settings = test_disk_settings(8 << 20, 4);
     assert!(matches!(
-        open(open_disk(), disk_settings),
+        open_disk_store(open_disk(), disk_settings),
         Err(OpenError::Missing)
     ));
     let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
     assert!(matches!(
-        open(open_disk(), disk_settings),
+        open_disk_store(open_disk(), disk_settings),
         Err(OpenError::InUse)
     ));
     drop(disk_store);
@@ -92,7 +92,7 @@ fn directory_without_matching_superblock_is_rejected() {
         ..disk_settings
     };
     assert!(matches!(
-        open(open_disk(), mismatched_settings),
+        open_disk_store(open_disk(), mismatched_settings),
         Err(OpenError::WrongCluster { found: CLUSTER, .. })
     ));
     for mismatched_settings in [
@@ -106,7 +106,7 @@ fn directory_without_matching_superblock_is_rejected() {
         },
     ] {
         assert!(matches!(
-            open(open_disk(), mismatched_settings),
+            open_disk_store(open_disk(), mismatched_settings),
             Err(OpenError::WrongDisk {
                 found: (NODE, DISK_ID),
                 ..
@@ -114,19 +114,19 @@ fn directory_without_matching_superblock_is_rejected() {
         ));
     }
     let superblock_path = dir.path().join(SUPERBLOCK_FILE_NAME);
-    let intact_bytes = std::fs::read(&superblock_path).unwrap();
-    let mut bytes_with_one_bad_copy = intact_bytes.clone();
-    bytes_with_one_bad_copy[..4096].fill(0xff);
-    std::fs::write(&superblock_path, &bytes_with_one_bad_copy).unwrap();
-    drop(open(open_disk(), disk_settings).unwrap());
-    std::fs::write(&superblock_path, vec![0; intact_bytes.len()]).unwrap();
+    let intact_superblock = std::fs::read(&superblock_path).unwrap();
+    let mut half_damaged_superblock = intact_superblock.clone();
+    half_damaged_superblock[..4096].fill(0xff);
+    std::fs::write(&superblock_path, &half_damaged_superblock).unwrap();
+    drop(open_disk_store(open_disk(), disk_settings).unwrap());
+    std::fs::write(&superblock_path, vec![0; intact_superblock.len()]).unwrap();
     assert!(matches!(
-        open(open_disk(), disk_settings),
+        open_disk_store(open_disk(), disk_settings),
         Err(OpenError::SuperblockDamaged)
     ));
     std::fs::remove_file(&superblock_path).unwrap();
     assert!(matches!(
-        open(open_disk(), disk_settings),
+        open_disk_store(open_disk(), disk_settings),
         Err(OpenError::Missing)
     ));
     assert!(matches!(
@@ -144,7 +144,7 @@ fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
         ..Faults::default()
     });
     for result in [
-        open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
     ] {
         assert!(
@@ -154,7 +154,7 @@ fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
         );
     }
     fixture.disk.set_faults(Faults::default());
-    drop(open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap());
+    drop(open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap());
 }
 
 #[test]
@@ -167,10 +167,10 @@ fn interrupted_creation_can_be_retried() {
     assert!(create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).is_err());
     fixture.cut_power(3, None);
     assert!(matches!(
-        open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)),
         Err(OpenError::Missing | OpenError::SuperblockDamaged)
     ));
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
 }

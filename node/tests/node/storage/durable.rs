@@ -1,10 +1,11 @@
 //! Tests that acknowledged shards are durable despite failed writes, failed flushes and thread
 //! panics. Such a failure *poisons* the disk, which takes it out of service.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::support::{
-    DISK_ID, DiskFixture, create_disk_store, delete, fetch_and_check, key, open, start_shard_write,
-    start_verify, store, test_disk_settings, verify_on_disk, wait,
+    DISK_ID, DiskFixture, create_disk_store, delete_keys, fetch_and_check, open_disk_store,
+    recv_with_timeout, shard_key, start_shard_write, start_verify, store, test_disk_settings,
+    verify_on_disk,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,16 +17,16 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::ShardError;
 
 #[test]
-fn group_flush_precedes_every_acknowledgement() {
+fn writes_are_flushed_before_acknowledgement_and_share_flushes() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(4 << 20, 4)).unwrap();
-    assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 0, SMALL_SHARD_BYTES), Ok(()));
     fixture.wait_until_idle();
     let initial_flush_count = disk_store.status().flushes;
-    for number in 1..=20 {
+    for shard_number in 1..=20 {
         let (_, previous_flush_count) = fixture.disk.write_and_flush_counts();
-        assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
+        assert_eq!(store(&disk_store, shard_number, SMALL_SHARD_BYTES), Ok(()));
         assert!(
             fixture.disk.write_and_flush_counts().1 > previous_flush_count,
             "a shard write was acknowledged without a flush"
@@ -42,12 +43,12 @@ fn group_flush_precedes_every_acknowledgement() {
     });
     let initial_flush_count = disk_store.status().flushes;
     let result_receivers: Vec<_> = (100..200)
-        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
+        .map(|shard_number| start_shard_write(&disk_store, shard_number, SMALL_SHARD_BYTES))
         .collect();
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
     let flush_count = disk_store.status().flushes - initial_flush_count;
     assert!(
@@ -58,13 +59,13 @@ fn group_flush_precedes_every_acknowledgement() {
 
 #[test]
 fn large_records_skip_prezeroing_and_survive_power_cuts() {
-    for seed in 0..3 {
+    for power_cut_seed in 0..3 {
         let mut fixture = DiskFixture::new();
         let disk_store =
             create_disk_store(fixture.disk.clone(), test_disk_settings(64 << 20, 2)).unwrap();
-        let shard_bytes_of = |number| {
-            if number % 10 == 9 {
-                SMALL_BYTES
+        let shard_bytes_of = |shard_number| {
+            if shard_number % 10 == 9 {
+                SMALL_SHARD_BYTES
             } else {
                 SHARD_BYTES_MAX
             }
@@ -72,8 +73,11 @@ fn large_records_skip_prezeroing_and_survive_power_cuts() {
         assert_eq!(store(&disk_store, 0, shard_bytes_of(0)), Ok(()));
         fixture.wait_until_idle();
         let (initial_write_count, _) = fixture.disk.write_and_flush_counts();
-        for number in 1..20 {
-            assert_eq!(store(&disk_store, number, shard_bytes_of(number)), Ok(()));
+        for shard_number in 1..20 {
+            assert_eq!(
+                store(&disk_store, shard_number, shard_bytes_of(shard_number)),
+                Ok(())
+            );
         }
         let (writes_after_large_records, _) = fixture.disk.write_and_flush_counts();
         assert_eq!(
@@ -81,8 +85,8 @@ fn large_records_skip_prezeroing_and_survive_power_cuts() {
             19,
             "space for large records must not be pre-zeroed"
         );
-        for number in 100..130 {
-            assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
+        for shard_number in 100..130 {
+            assert_eq!(store(&disk_store, shard_number, SMALL_SHARD_BYTES), Ok(()));
         }
         fixture.wait_until_idle();
         let (writes_after_small_records, _) = fixture.disk.write_and_flush_counts();
@@ -90,16 +94,20 @@ fn large_records_skip_prezeroing_and_survive_power_cuts() {
             writes_after_small_records - writes_after_large_records > 30,
             "space for small records must be pre-zeroed"
         );
-        fixture.cut_power(seed, None);
+        fixture.cut_power(power_cut_seed, None);
         drop(disk_store);
-        let disk_store = open(fixture.disk.clone(), test_disk_settings(64 << 20, 2)).unwrap();
+        let disk_store =
+            open_disk_store(fixture.disk.clone(), test_disk_settings(64 << 20, 2)).unwrap();
         assert_eq!(store(&disk_store, 20, shard_bytes_of(20)), Ok(()));
-        for number in 100..130 {
-            assert_eq!(fetch_and_check(&disk_store, number, SMALL_BYTES), Ok(()));
-        }
-        for number in 0..=20 {
+        for shard_number in 100..130 {
             assert_eq!(
-                fetch_and_check(&disk_store, number, shard_bytes_of(number)),
+                fetch_and_check(&disk_store, shard_number, SMALL_SHARD_BYTES),
+                Ok(())
+            );
+        }
+        for shard_number in 0..=20 {
+            assert_eq!(
+                fetch_and_check(&disk_store, shard_number, shard_bytes_of(shard_number)),
                 Ok(())
             );
         }
@@ -121,39 +129,39 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         on_poison,
     )
     .unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
         flushes_before_failure: Some(0),
         ..Faults::default()
     });
     assert_eq!(
-        store(&disk_store, 2, SMALL_BYTES),
+        store(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::DiskOutOfService)
     );
     // The device's next flush would succeed. The disk store must not retry, because the failed
     // flush may have dropped the data.
     let (write_count, flush_count) = fixture.disk.write_and_flush_counts();
     assert_eq!(
-        store(&disk_store, 3, SMALL_BYTES),
+        store(&disk_store, 3, SMALL_SHARD_BYTES),
         Err(ShardError::DiskOutOfService)
     );
     assert_eq!(
-        fetch_and_check(&disk_store, 1, SMALL_BYTES),
+        fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES),
         Ok(()),
         "existing shards should stay readable: they are checksummed, and may be the last good copies"
     );
     assert_eq!(
-        fetch_and_check(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::NotFound)
     );
     assert_eq!(
-        verify_on_disk(&disk_store, 1, SMALL_BYTES),
+        verify_on_disk(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::DiskOutOfService),
         "a shard on a poisoned disk must not count as verified"
     );
     assert_eq!(
-        delete(&disk_store, vec![key(1, SMALL_BYTES)]),
+        delete_keys(&disk_store, vec![shard_key(1, SMALL_SHARD_BYTES)]),
         Err(ShardError::DiskOutOfService)
     );
     assert!(!disk_store.status().healthy);
@@ -166,10 +174,11 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     );
     assert_eq!(poison_call_count.load(Ordering::SeqCst), 1);
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
-        fetch_and_check(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::NotFound)
     );
 }
@@ -180,18 +189,18 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
         let mut fixture = DiskFixture::new();
         let disk_store =
             create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-        assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+        assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
         fixture.wait_until_idle();
-        let faults = Faults::default();
+        let no_faults = Faults::default();
         fixture.disk.set_faults(if is_torn {
             Faults {
                 writes_before_torn_write: Some(0),
-                ..faults
+                ..no_faults
             }
         } else {
             Faults {
                 writes_before_failure: Some(0),
-                ..faults
+                ..no_faults
             }
         });
         assert_eq!(
@@ -199,22 +208,22 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
             Err(ShardError::DiskOutOfService)
         );
         drop(disk_store);
-        for seed in 0..8 {
+        for power_cut_seed in 0..8 {
             let mut restarted_fixture = DiskFixture {
                 disk: fixture.disk.clone(),
                 ..DiskFixture::new()
             };
-            restarted_fixture.cut_power(seed, None);
-            let disk_store = open(
+            restarted_fixture.cut_power(power_cut_seed, None);
+            let disk_store = open_disk_store(
                 restarted_fixture.disk.clone(),
                 test_disk_settings(SEGMENT_BYTES, 4),
             )
             .unwrap();
-            assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
+            assert_eq!(fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
             assert_eq!(
                 fetch_and_check(&disk_store, 2, 40_000),
                 Err(ShardError::NotFound),
-                "torn {is_torn}, seed {seed}"
+                "torn {is_torn}, seed {power_cut_seed}"
             );
             assert_eq!(store(&disk_store, 2, 40_000), Ok(()));
             assert_eq!(fetch_and_check(&disk_store, 2, 40_000), Ok(()));
@@ -228,32 +237,32 @@ fn recovery_flushes_records_left_in_page_cache() {
     let mut fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
     });
     let (initial_write_count, _) = fixture.disk.write_and_flush_counts();
-    let result_receiver = start_shard_write(&disk_store, 2, SMALL_BYTES);
+    let result_receiver = start_shard_write(&disk_store, 2, SMALL_SHARD_BYTES);
     while fixture.disk.write_and_flush_counts().0 == initial_write_count {
         std::thread::sleep(Duration::from_millis(1));
     }
     let disk_after_crash = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
-    assert_eq!(wait(&result_receiver), Ok(()));
+    assert_eq!(recv_with_timeout(&result_receiver), Ok(()));
     let power_cut_fixture = DiskFixture {
         disk: disk_after_crash.after_power_cut(0, &fixture.dir.path().join("index-lost")),
         ..DiskFixture::new()
     };
-    let disk_store = open(
+    let disk_store = open_disk_store(
         power_cut_fixture.disk.clone(),
         test_disk_settings(SEGMENT_BYTES, 4),
     )
     .unwrap();
     assert_eq!(
-        fetch_and_check(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::NotFound),
         "the test requires that the record was not yet flushed when the process died"
     );
@@ -264,16 +273,18 @@ fn recovery_flushes_records_left_in_page_cache() {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
     });
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
         disk_store.status().shards,
         2,
         "storing the shard again must not add a second copy"
     );
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(fetch_and_check(&disk_store, 2, SMALL_BYTES), Ok(()));
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
 }
 
 #[test]
@@ -291,7 +302,7 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             on_poison,
         )
         .unwrap();
-        assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
+        assert_eq!(store(&disk_store, 0, SMALL_SHARD_BYTES), Ok(()));
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults {
             panic_on: Some(panicking_operation),
@@ -300,10 +311,10 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
         // No caller may be left waiting. The request in progress is dropped when its thread panics,
         // which closes its result channel. Every other request must get a response.
         let result_receivers: Vec<_> = (1..200)
-            .map(|number| match panicking_operation {
-                DiskOp::Read => start_verify(&disk_store, 0, SMALL_BYTES),
+            .map(|shard_number| match panicking_operation {
+                DiskOp::Read => start_verify(&disk_store, 0, SMALL_SHARD_BYTES),
                 DiskOp::Create | DiskOp::Write => {
-                    start_shard_write(&disk_store, number, SMALL_BYTES)
+                    start_shard_write(&disk_store, shard_number, SMALL_SHARD_BYTES)
                 }
             })
             .collect();
@@ -319,7 +330,9 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
         );
         // After a panic the disk also stops serving reads, but slightly later than it is poisoned.
         for _ in 0..500 {
-            if fetch_and_check(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskOutOfService) {
+            if fetch_and_check(&disk_store, 0, SMALL_SHARD_BYTES)
+                == Err(ShardError::DiskOutOfService)
+            {
                 break;
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -329,15 +342,15 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             "{panicking_operation:?}"
         );
         assert_eq!(
-            fetch_and_check(&disk_store, 0, SMALL_BYTES),
+            fetch_and_check(&disk_store, 0, SMALL_SHARD_BYTES),
             Err(ShardError::DiskOutOfService)
         );
         assert_eq!(
-            store(&disk_store, 500, SMALL_BYTES),
+            store(&disk_store, 500, SMALL_SHARD_BYTES),
             Err(ShardError::DiskOutOfService)
         );
         assert_eq!(
-            delete(&disk_store, vec![key(0, SMALL_BYTES)]),
+            delete_keys(&disk_store, vec![shard_key(0, SMALL_SHARD_BYTES)]),
             Err(ShardError::DiskOutOfService)
         );
         drop(disk_store);
@@ -354,14 +367,14 @@ fn recovery_rewrites_records_whose_flush_failed() {
     let mut fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
         flushes_before_failure: Some(0),
         ..Faults::default()
     });
     assert_eq!(
-        store(&disk_store, 2, SMALL_BYTES),
+        store(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::DiskOutOfService)
     );
     // Crash the process before it can report the disk as poisoned. The record is still readable
@@ -370,16 +383,18 @@ fn recovery_rewrites_records_whose_flush_failed() {
     fixture.disk = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(store(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
         disk_store.status().shards,
         2,
         "storing the shard again must not add a second copy"
     );
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(fetch_and_check(&disk_store, 2, SMALL_BYTES), Ok(()));
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
 }
 
 #[test]
@@ -387,15 +402,15 @@ fn fetches_do_not_wait_for_queued_verifications() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.disk.set_faults(Faults {
         read_delay: Duration::from_millis(5),
         ..Faults::default()
     });
     let verify_receivers: Vec<_> = (0..100)
-        .map(|_| start_verify(&disk_store, 1, SMALL_BYTES))
+        .map(|_| start_verify(&disk_store, 1, SMALL_SHARD_BYTES))
         .collect();
-    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     let completed_verification_count = verify_receivers
         .iter()
         .filter(|receiver| receiver.try_recv().is_ok())

@@ -4,10 +4,11 @@
 //! An index row is the entry for one shard. Rows stay in memory until a checkpoint writes them to
 //! disk. A *poisoned* disk has been taken out of service.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES, store_when_space_is_free};
 use crate::support::{
-    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, key, open,
-    run_in_subprocess, start_shard_write, store, test_disk_settings, verify_on_disk, wait,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, fetch_and_check,
+    open_disk_store, recv_with_timeout, run_in_subprocess, shard_key, start_shard_write, store,
+    test_disk_settings, verify_on_disk,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
@@ -23,8 +24,8 @@ fn list_all_shard_keys(
     let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
         let page = disk_store.list_copies(cursor, page_size).unwrap();
-        keys.extend(page.copies.iter().map(|copy| copy.key));
-        match page.next {
+        keys.extend(page.copies.iter().map(|listed_shard| listed_shard.key));
+        match page.next_cursor {
             Some(next_cursor) => assert!(
                 Some(next_cursor) > cursor.replace(next_cursor),
                 "the page cursor must advance"
@@ -35,27 +36,27 @@ fn list_all_shard_keys(
 }
 
 #[test]
-fn shard_deleted_and_stored_again_survives_rebuild() {
+fn shard_deleted_and_stored_again_survives_index_rebuild() {
     let mut fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 4);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(
-        delete(
+        delete_keys(
             &disk_store,
             vec![
-                key(1, SMALL_BYTES),
-                key(2, SMALL_BYTES),
-                key(1, SMALL_BYTES)
+                shard_key(1, SMALL_SHARD_BYTES),
+                shard_key(2, SMALL_SHARD_BYTES),
+                shard_key(1, SMALL_SHARD_BYTES)
             ]
         ),
         Ok(())
     );
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     drop(disk_store);
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_BYTES), Ok(()));
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    assert_eq!(fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     assert_eq!(disk_store.status().shards, 1);
 }
 
@@ -66,18 +67,18 @@ fn index_directory_can_be_deleted_safely() {
     let disk_settings = test_disk_settings(8 << 20, 8);
     let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
     let result_receivers: Vec<_> = (0..3000)
-        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_SHARD_BYTES))
         .collect();
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
     let initial_status = disk_store.status();
     drop(disk_store);
-    for case in ["deleted", "garbled", "kept"] {
+    for index_state in ["deleted", "garbled", "kept"] {
         let index_dir = open_disk().index_dir();
-        match case {
+        match index_state {
             "deleted" => std::fs::remove_dir_all(&index_dir).unwrap(),
             "garbled" => {
                 for entry in std::fs::read_dir(&index_dir).unwrap() {
@@ -89,35 +90,37 @@ fn index_directory_can_be_deleted_safely() {
             }
             _ => {}
         }
-        let disk_store = open(open_disk(), disk_settings).unwrap();
+        let disk_store = open_disk_store(open_disk(), disk_settings).unwrap();
         assert_eq!(
             (disk_store.status().shards, disk_store.status().used_bytes),
             (initial_status.shards, initial_status.used_bytes),
-            "{case}"
+            "{index_state}"
         );
         assert!(
-            (0..3000)
-                .step_by(97)
-                .all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())),
-            "{case}"
+            (0..3000).step_by(97).all(|number| fetch_and_check(
+                &disk_store,
+                number,
+                SMALL_SHARD_BYTES
+            ) == Ok(())),
+            "{index_state}"
         );
     }
 }
 
 #[test]
-fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
+fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_shards() {
     let fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(4 << 20, 8);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let store_shards = |disk_store: &TestStore, shard_numbers: &[u64]| {
         let result_receivers: Vec<_> = shard_numbers
             .iter()
-            .map(|number| start_shard_write(disk_store, *number, SMALL_BYTES))
+            .map(|number| start_shard_write(disk_store, *number, SMALL_SHARD_BYTES))
             .collect();
         assert!(
             result_receivers
                 .iter()
-                .all(|receiver| wait(receiver) == Ok(()))
+                .all(|receiver| recv_with_timeout(receiver) == Ok(()))
         );
     };
     let mut present_shard_numbers: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
@@ -127,17 +130,17 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
     );
     // Reopen the store. Closing it checkpoints the existing rows. The changes below stay in memory.
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    let (added_shards, deleted_shards): (Vec<u64>, Vec<u64>) =
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    let (added_shard_numbers, deleted_shard_numbers): (Vec<u64>, Vec<u64>) =
         ((1..400).step_by(7).collect(), (0..90).collect());
-    store_shards(&disk_store, &added_shards);
-    present_shard_numbers.extend(&added_shards);
+    store_shards(&disk_store, &added_shard_numbers);
+    present_shard_numbers.extend(&added_shard_numbers);
     assert_eq!(
-        delete(
+        delete_keys(
             &disk_store,
-            deleted_shards
+            deleted_shard_numbers
                 .iter()
-                .map(|number| key(*number, SMALL_BYTES))
+                .map(|number| shard_key(*number, SMALL_SHARD_BYTES))
                 .collect()
         ),
         Ok(())
@@ -145,7 +148,7 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
     present_shard_numbers.retain(|number| *number >= 90);
     let expected_keys: Vec<_> = present_shard_numbers
         .iter()
-        .map(|number| key(*number, SMALL_BYTES))
+        .map(|number| shard_key(*number, SMALL_SHARD_BYTES))
         .collect();
     for page_size in [1, 7, 64, 1000] {
         assert_eq!(
@@ -160,24 +163,26 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
             .unwrap()
             .copies
             .iter()
-            .all(|copy| copy.record_bytes == record_bytes(SMALL_BYTES) as u64)
+            .all(|copy| copy.record_bytes == record_bytes(SMALL_SHARD_BYTES) as u64)
     );
 }
 
 #[test]
-fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
+fn stale_index_does_not_corrupt_shard_count_of_recycled_segment() {
     let mut fixture = DiskFixture::new();
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 4);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
-    (0..40).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    (0..40).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     drop(disk_store);
     let stale_index_dir = fixture.dir.path().join("old");
     copy_dir(&fixture.index_dir(), &stale_index_dir);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(
-        delete(
+        delete_keys(
             &disk_store,
-            (0..40).map(|number| key(number, SMALL_BYTES)).collect()
+            (0..40)
+                .map(|number| shard_key(number, SMALL_SHARD_BYTES))
+                .collect()
         ),
         Ok(())
     );
@@ -189,27 +194,30 @@ fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
             .clone()
             .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
         assert_eq!(
-            delete(
+            delete_keys(
                 &disk_store,
                 shard_numbers
-                    .map(|number| key(number, SMALL_BYTES))
+                    .map(|number| shard_key(number, SMALL_SHARD_BYTES))
                     .collect()
             ),
             Ok(())
         );
     }
-    let present_shards = (2000..2040).chain(0..20);
-    present_shards
+    let present_shard_numbers = (2000..2040).chain(0..20);
+    present_shard_numbers
         .clone()
         .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
     fixture.cut_power(0, Some(&stale_index_dir));
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert!(
-        present_shards
-            .clone()
-            .all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    assert!(present_shard_numbers.clone().all(|number| fetch_and_check(
+        &disk_store,
+        number,
+        SMALL_SHARD_BYTES
+    ) == Ok(())));
+    assert_eq!(
+        disk_store.status().shards,
+        present_shard_numbers.count() as u64
     );
-    assert_eq!(disk_store.status().shards, present_shards.count() as u64);
 }
 
 /// Simulates a full file system, on which every index write fails.
@@ -219,7 +227,7 @@ fn index_out_of_space_subprocess() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
         capacity_bytes: Some(0),
@@ -234,8 +242,11 @@ fn index_out_of_space_subprocess() {
     )
     .unwrap();
     disk_store.save_value("note", b"of somebody");
-    assert_eq!(delete(&disk_store, vec![key(1, SMALL_BYTES)]), Ok(()));
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
+    assert_eq!(
+        delete_keys(&disk_store, vec![shard_key(1, SMALL_SHARD_BYTES)]),
+        Ok(())
+    );
+    assert_eq!(store(&disk_store, 2, SMALL_SHARD_BYTES), Ok(()));
     disk_store.close();
     println!("\npoisoned: {:?}", disk_store.poison_reason());
     setrlimit(
@@ -248,11 +259,12 @@ fn index_out_of_space_subprocess() {
     .unwrap();
     fixture.disk.set_faults(Faults::default());
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
+    let disk_store =
+        open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(
         (
-            fetch_and_check(&disk_store, 1, SMALL_BYTES),
-            fetch_and_check(&disk_store, 2, SMALL_BYTES)
+            fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES),
+            fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES)
         ),
         (Err(ShardError::NotFound), Ok(()))
     );
@@ -275,9 +287,9 @@ fn descriptor_exhaustion_subprocess() {
     let open_disk = || RealDisk::open(dir.path()).unwrap();
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 64);
     let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
-    (0..100).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
+    (0..100).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     drop(disk_store);
-    let disk_store = open(open_disk(), disk_settings).unwrap();
+    let disk_store = open_disk_store(open_disk(), disk_settings).unwrap();
     let original_limit = getrlimit(Resource::Nofile);
     setrlimit(
         Resource::Nofile,
@@ -289,17 +301,17 @@ fn descriptor_exhaustion_subprocess() {
     .unwrap();
     for _ in 0..20 {
         assert_eq!(
-            verify_on_disk(&disk_store, 0, SMALL_BYTES),
+            verify_on_disk(&disk_store, 0, SMALL_SHARD_BYTES),
             Err(ShardError::Overloaded)
         );
         assert_eq!(
-            fetch_and_check(&disk_store, 1, SMALL_BYTES),
+            fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES),
             Err(ShardError::Overloaded)
         );
     }
     // Write more shards than fit into the segments that are already open.
     let result_receivers: Vec<_> = (100..300)
-        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_SHARD_BYTES))
         .collect();
     // The last write needs a new segment, so it must still be pending. If the store wrongly
     // poisoned the disk for lack of file descriptors, the write would fail during this wait.
@@ -314,9 +326,11 @@ fn descriptor_exhaustion_subprocess() {
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
-    assert!((0..300).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(())));
+    assert!(
+        (0..300).all(|number| fetch_and_check(&disk_store, number, SMALL_SHARD_BYTES) == Ok(()))
+    );
     println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
 
@@ -365,23 +379,25 @@ fn closed_index_subprocess() {
     };
     let stored_count = (0..1200).take_while(try_store).count() as u64;
     let wait_until_absent_shard_fails_with = |expected_error| {
-        while fetch_and_check(&disk_store, 9999, SMALL_BYTES) != Err(expected_error) {
+        while fetch_and_check(&disk_store, 9999, SMALL_SHARD_BYTES) != Err(expected_error) {
             assert!(!disk_store.is_poisoned());
             std::thread::sleep(Duration::from_millis(20));
         }
     };
     wait_until_absent_shard_fails_with(ShardError::Overloaded);
     assert_eq!(
-        fetch_and_check(&disk_store, 1, SMALL_BYTES),
+        fetch_and_check(&disk_store, 1, SMALL_SHARD_BYTES),
         Ok(()),
         "shards whose index rows are in memory must still be served"
     );
     setrlimit(Resource::Fsize, fsize_limit).unwrap();
     setrlimit(Resource::Nofile, nofile_limit).unwrap();
     wait_until_absent_shard_fails_with(ShardError::NotFound);
-    assert!(
-        (0..stored_count).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
-    );
+    assert!((0..stored_count).all(|number| fetch_and_check(
+        &disk_store,
+        number,
+        SMALL_SHARD_BYTES
+    ) == Ok(())));
     println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
 

@@ -1,9 +1,10 @@
 //! Tests that stored shards can be read back, and that invalid records are rejected.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::support::{
-    DiskFixture, build_verified_record, create_disk_store, fetch_and_check, fetch_range, key, open,
-    start_shard_write, store, test_disk_settings, test_payload, verify_on_disk, wait,
+    DiskFixture, build_verified_record, create_disk_store, fetch_and_check, fetch_range,
+    open_disk_store, recv_with_timeout, shard_key, start_shard_write, store, test_disk_settings,
+    test_payload, verify_on_disk,
 };
 use tenfour_node::disk::RealDisk;
 use tenfour_node::store::{DiskSettings, DiskStore};
@@ -26,27 +27,33 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
             }
             .unwrap()
         };
-        let settings = test_disk_settings(8 << 20, 4);
+        let disk_settings = test_disk_settings(8 << 20, 4);
         let shard_sizes = [
-            SMALL_BYTES,
+            SMALL_SHARD_BYTES,
             64,
             16 << 10,
             (16 << 10) + 64,
             100_032,
             SHARD_BYTES_MAX,
         ];
-        let disk_store = create_disk_store(open_disk(), settings).unwrap();
+        let disk_store = create_disk_store(open_disk(), disk_settings).unwrap();
         let check_all_shards = |disk_store: &_| {
-            for (number, shard_bytes) in shard_sizes.into_iter().enumerate() {
-                let number = number as u64;
-                assert_eq!(fetch_and_check(disk_store, number, shard_bytes), Ok(()));
-                assert_eq!(verify_on_disk(disk_store, number, shard_bytes), Ok(()));
-                let full_payload = test_payload(number, shard_bytes);
+            for (shard_number, shard_bytes) in shard_sizes.into_iter().enumerate() {
+                let shard_number = shard_number as u64;
+                assert_eq!(
+                    fetch_and_check(disk_store, shard_number, shard_bytes),
+                    Ok(())
+                );
+                assert_eq!(
+                    verify_on_disk(disk_store, shard_number, shard_bytes),
+                    Ok(())
+                );
+                let full_payload = test_payload(shard_number, shard_bytes);
                 for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
                     let end = (start + 2 * CRC_BLOCK_BYTES).min(shard_bytes);
                     let range_data = fetch_range(
                         disk_store,
-                        key(number, shard_bytes),
+                        shard_key(shard_number, shard_bytes),
                         start as u32,
                         (end - start) as u32,
                     )
@@ -61,14 +68,14 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
         let result_receivers: Vec<_> = shard_sizes
             .iter()
             .enumerate()
-            .map(|(number, shard_bytes)| {
-                start_shard_write(&disk_store, number as u64, *shard_bytes)
+            .map(|(shard_number, shard_bytes)| {
+                start_shard_write(&disk_store, shard_number as u64, *shard_bytes)
             })
             .collect();
         assert!(
             result_receivers
                 .iter()
-                .all(|receiver| wait(receiver) == Ok(()))
+                .all(|receiver| recv_with_timeout(receiver) == Ok(()))
         );
         check_all_shards(&disk_store);
         assert_eq!(disk_store.status().shards, shard_sizes.len() as u64);
@@ -78,7 +85,7 @@ fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
             .sum();
         assert_eq!(disk_store.status().used_bytes, used_bytes as u64);
         drop(disk_store);
-        let disk_store = open(open_disk(), settings).unwrap();
+        let disk_store = open_disk_store(open_disk(), disk_settings).unwrap();
         check_all_shards(&disk_store);
         assert_eq!(
             (disk_store.status().shards, disk_store.status().used_bytes),
@@ -94,7 +101,7 @@ fn empty_unaligned_or_out_of_bounds_range_is_rejected() {
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, 40_000 / 64 * 64), Ok(()));
     let shard_bytes = 40_000 / 64 * 64;
-    let key = key(1, shard_bytes);
+    let key = shard_key(1, shard_bytes);
     for (offset, length) in [
         (0, 0),
         (1, 64),
@@ -112,30 +119,30 @@ fn empty_unaligned_or_out_of_bounds_range_is_rejected() {
     }
     assert!(fetch_range(&disk_store, key, 32 << 10, shard_bytes as u32 - (32 << 10)).is_ok());
     assert_eq!(
-        fetch_and_check(&disk_store, 2, SMALL_BYTES),
+        fetch_and_check(&disk_store, 2, SMALL_SHARD_BYTES),
         Err(ShardError::NotFound)
     );
 }
 
 #[test]
-fn storing_same_shard_again_writes_no_second_copy() {
+fn storing_same_shard_again_writes_no_second_record() {
     let fixture = DiskFixture::new();
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     let result_receivers: Vec<_> = (0..10)
-        .map(|_| start_shard_write(&disk_store, 1, SMALL_BYTES))
-        .chain((0..10).map(|_| start_shard_write(&disk_store, 2, SMALL_BYTES)))
+        .map(|_| start_shard_write(&disk_store, 1, SMALL_SHARD_BYTES))
+        .chain((0..10).map(|_| start_shard_write(&disk_store, 2, SMALL_SHARD_BYTES)))
         .collect();
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
     assert_eq!(disk_store.status().shards, 2);
     assert_eq!(
         disk_store.status().used_bytes,
-        2 * record_bytes(SMALL_BYTES) as u64
+        2 * record_bytes(SMALL_SHARD_BYTES) as u64
     );
 }
 
@@ -151,14 +158,14 @@ fn record_for_another_disk_is_rejected() {
     )
     .unwrap();
     assert_eq!(
-        store(&disk_store, 1, SMALL_BYTES),
+        store(&disk_store, 1, SMALL_SHARD_BYTES),
         Err(ShardError::UnknownDisk)
     );
 }
 
 #[test]
 fn rejected_records_return_specific_errors() {
-    let (valid_record, _) = build_verified_record(1, SMALL_BYTES);
+    let (valid_record, _) = build_verified_record(1, SMALL_SHARD_BYTES);
     let record_buffer = valid_record.into_memory();
     let verify_modified_record = |modify_record: &dyn Fn(&mut [u8]), received_bytes: usize| {
         let mut modified_record = tenfour_node::disk::AlignedBuffer::zeroed(record_buffer.len());
@@ -168,7 +175,7 @@ fn rejected_records_return_specific_errors() {
             .map(drop)
             .map_err(|(_, error)| error)
     };
-    let header_and_payload_bytes = 192 + SMALL_BYTES;
+    let header_and_payload_bytes = 192 + SMALL_SHARD_BYTES;
     assert_eq!(
         verify_modified_record(&|_| {}, header_and_payload_bytes),
         Ok(())

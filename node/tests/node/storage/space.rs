@@ -3,10 +3,11 @@
 //! Shards are appended to segment files. A deletion appends a tombstone record. Compaction moves
 //! the live records out of a segment, so that the segment can be reused.
 
-use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
+use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES, store_when_space_is_free};
 use crate::support::{
-    DiskFixture, TestStore, copy_dir, create_disk_store, delete, fetch_and_check, key, open,
-    start_shard_write, store, test_disk_settings, verify_on_disk, wait,
+    DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, fetch_and_check,
+    open_disk_store, recv_with_timeout, shard_key, start_shard_write, store, test_disk_settings,
+    verify_on_disk,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk, Faults, FaultyDisk, RealDisk};
@@ -27,7 +28,7 @@ fn store_shards(
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
 }
 
@@ -37,7 +38,7 @@ fn store_shards(
 fn delete_one_with_retries(disk_store: &TestStore, shard_number: u64) {
     let mut result = Err(ShardError::DiskFull);
     for _ in 0..600 {
-        result = delete(disk_store, vec![key(shard_number, SMALL_BYTES)]);
+        result = delete_keys(disk_store, vec![shard_key(shard_number, SMALL_SHARD_BYTES)]);
         if result != Err(ShardError::DiskFull) {
             break;
         }
@@ -49,10 +50,10 @@ fn delete_one_with_retries(disk_store: &TestStore, shard_number: u64) {
 /// Stores shards until the disk is full, and returns how many were stored.
 fn fill_disk(disk_store: &TestStore) -> u64 {
     let stored_count = (0..)
-        .find(|number| store(disk_store, *number, SMALL_BYTES) != Ok(()))
+        .find(|number| store(disk_store, *number, SMALL_SHARD_BYTES) != Ok(()))
         .unwrap();
     assert_eq!(
-        store(disk_store, stored_count, SMALL_BYTES),
+        store(disk_store, stored_count, SMALL_SHARD_BYTES),
         Err(ShardError::DiskFull)
     );
     stored_count
@@ -64,10 +65,10 @@ fn delete_in_one_request(
     shard_bytes: usize,
 ) {
     assert_eq!(
-        delete(
+        delete_keys(
             disk_store,
             shard_numbers
-                .map(|number| key(number, shard_bytes))
+                .map(|number| shard_key(number, shard_bytes))
                 .collect()
         ),
         Ok(())
@@ -95,7 +96,7 @@ fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
     let disk_store =
         create_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 3)).unwrap();
     let mut stored_count = 0;
-    while store(&disk_store, stored_count, SMALL_BYTES) == Ok(()) {
+    while store(&disk_store, stored_count, SMALL_SHARD_BYTES) == Ok(()) {
         stored_count += 1;
         assert!(stored_count < 1000);
     }
@@ -103,10 +104,10 @@ fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
     assert_eq!(
         stored_count,
         u64::from(3 * (SEGMENT_BYTES - FIRST_RECORD_OFFSET) - SEGMENT_BYTES / 16)
-            / record_bytes(SMALL_BYTES) as u64
+            / record_bytes(SMALL_SHARD_BYTES) as u64
     );
     assert_eq!(
-        store(&disk_store, 5000, SMALL_BYTES),
+        store(&disk_store, 5000, SMALL_SHARD_BYTES),
         Err(ShardError::DiskFull)
     );
     let status = disk_store.status();
@@ -116,15 +117,17 @@ fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
         expected_used_bytes_range.contains(&status.used_bytes),
         "the status must show the disk as full: {status:?}"
     );
-    assert!(
-        (0..stored_count).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
-    );
+    assert!((0..stored_count).all(|number| fetch_and_check(
+        &disk_store,
+        number,
+        SMALL_SHARD_BYTES
+    ) == Ok(())));
     // Deleting still works on a full disk.
     assert_eq!(
-        delete(
+        delete_keys(
             &disk_store,
             (0..stored_count)
-                .map(|number| key(number, SMALL_BYTES))
+                .map(|number| shard_key(number, SMALL_SHARD_BYTES))
                 .collect()
         ),
         Ok(())
@@ -144,16 +147,16 @@ fn scattered_deletions_free_a_full_disk() {
         .filter(|number| is_deleted(*number))
         .for_each(|number| delete_one_with_retries(&disk_store, number));
     assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
-    for number in 0..stored_count {
-        let expected_result = if is_deleted(number) {
+    for shard_number in 0..stored_count {
+        let expected_result = if is_deleted(shard_number) {
             Err(ShardError::NotFound)
         } else {
             Ok(())
         };
         assert_eq!(
-            fetch_and_check(&disk_store, number, SMALL_BYTES),
+            fetch_and_check(&disk_store, shard_number, SMALL_SHARD_BYTES),
             expected_result,
-            "{number}"
+            "{shard_number}"
         );
     }
 }
@@ -171,17 +174,17 @@ fn spare_segments_stay_reserved_after_restart() {
         // Write more tombstones than fit into the rest of the last segment.
         (0..8).for_each(|number| delete_one_with_retries(&disk_store, number));
         assert_eq!(
-            store(&disk_store, stored_count, SMALL_BYTES),
+            store(&disk_store, stored_count, SMALL_SHARD_BYTES),
             Err(ShardError::DiskFull)
         );
         drop(disk_store);
-        let disk_store = open(
+        let disk_store = open_disk_store(
             fixture.disk.clone(),
             test_disk_settings(SEGMENT_BYTES, segment_count),
         )
         .unwrap();
         assert_eq!(
-            store(&disk_store, stored_count, SMALL_BYTES),
+            store(&disk_store, stored_count, SMALL_SHARD_BYTES),
             Err(ShardError::DiskFull),
             "{segment_count} segments"
         );
@@ -196,14 +199,14 @@ fn new_disk_prezeroes_only_a_few_mib() {
         test_disk_settings(32 << 20, 4),
     )
     .unwrap();
-    assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 1, SMALL_SHARD_BYTES), Ok(()));
     std::thread::sleep(Duration::from_millis(300));
     let entry_metadata = std::fs::read_dir(dir.path())
         .unwrap()
-        .map(|file| file.unwrap().metadata().unwrap());
+        .map(|entry| entry.unwrap().metadata().unwrap());
     let total_file_bytes: u64 = entry_metadata
         .filter(std::fs::Metadata::is_file)
-        .map(|file| file.len())
+        .map(|metadata| metadata.len())
         .sum();
     assert!(
         total_file_bytes < 8 << 20,
@@ -229,9 +232,11 @@ fn disk_on_full_file_system_is_reported_full_and_stays_healthy() {
         "{stored_count} shards were stored"
     );
     assert!(disk_store.status().healthy);
-    assert!(
-        (0..stored_count).all(|number| fetch_and_check(&disk_store, number, SMALL_BYTES) == Ok(()))
-    );
+    assert!((0..stored_count).all(|number| fetch_and_check(
+        &disk_store,
+        number,
+        SMALL_SHARD_BYTES
+    ) == Ok(())));
     // Deleting still works, one shard at a time.
     (0..stored_count).for_each(|number| delete_one_with_retries(&disk_store, number));
     assert_eq!(store_when_space_is_free(&disk_store, 5000), Ok(()));
@@ -245,9 +250,9 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
     // Write about eight times the disk's capacity, so that segments must be reused.
     for round in 0..30_u64 {
         let shard_numbers = round * 50..(round + 1) * 50;
-        for number in shard_numbers.clone() {
+        for shard_number in shard_numbers.clone() {
             assert_eq!(
-                store_when_space_is_free(&disk_store, number),
+                store_when_space_is_free(&disk_store, shard_number),
                 Ok(()),
                 "round {round}"
             );
@@ -255,14 +260,14 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         assert!(shard_numbers.clone().all(|number| fetch_and_check(
             &disk_store,
             number,
-            SMALL_BYTES
+            SMALL_SHARD_BYTES
         ) == Ok(())));
         assert_eq!(
-            delete(
+            delete_keys(
                 &disk_store,
                 shard_numbers
                     .clone()
-                    .map(|number| key(number, SMALL_BYTES))
+                    .map(|number| shard_key(number, SMALL_SHARD_BYTES))
                     .collect()
             ),
             Ok(())
@@ -270,19 +275,19 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         assert!(shard_numbers.clone().all(|number| fetch_and_check(
             &disk_store,
             number,
-            SMALL_BYTES
+            SMALL_SHARD_BYTES
         ) == Err(ShardError::NotFound)));
         if round % 5 == 4 {
             drop(disk_store);
             // Discard the index at every second restart.
             let index_dir = fixture.index_dir();
             fixture.cut_power(round, (round % 2 == 0).then_some(index_dir.as_path()));
-            disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+            disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
             assert_eq!(disk_store.status().shards, 0);
             assert!((0..(round + 1) * 50).all(|number| fetch_and_check(
                 &disk_store,
                 number,
-                SMALL_BYTES
+                SMALL_SHARD_BYTES
             ) == Err(ShardError::NotFound)));
         }
     }
@@ -294,37 +299,37 @@ fn mostly_dead_segments_are_compacted_without_loss() {
     let disk_settings = test_disk_settings(SEGMENT_BYTES, 16);
     let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let is_live = |number: &u64| number % 4 == 1;
-    store_shards(&disk_store, 0..800, SMALL_BYTES);
+    store_shards(&disk_store, 0..800, SMALL_SHARD_BYTES);
     delete_in_one_request(
         &disk_store,
         (0..800).filter(|number| !is_live(number)),
-        SMALL_BYTES,
+        SMALL_SHARD_BYTES,
     );
     // Thirteen of the sixteen segments are in use, and each has live records. The new shards need
     // ten segments, so they fit only after compaction.
-    for number in 1000..1600 {
+    for shard_number in 1000..1600 {
         assert_eq!(
-            store_when_space_is_free(&disk_store, number),
+            store_when_space_is_free(&disk_store, shard_number),
             Ok(()),
-            "{number}"
+            "{shard_number}"
         );
     }
     let check_all_shards = |disk_store: &TestStore| {
-        for number in (0..800).chain(1000..1600) {
-            let expected_result = if number >= 1000 || is_live(&number) {
+        for shard_number in (0..800).chain(1000..1600) {
+            let expected_result = if shard_number >= 1000 || is_live(&shard_number) {
                 Ok(())
             } else {
                 Err(ShardError::NotFound)
             };
             assert_eq!(
-                fetch_and_check(disk_store, number, SMALL_BYTES),
+                fetch_and_check(disk_store, shard_number, SMALL_SHARD_BYTES),
                 expected_result,
-                "{number}"
+                "{shard_number}"
             );
             assert_eq!(
-                verify_on_disk(disk_store, number, SMALL_BYTES),
+                verify_on_disk(disk_store, shard_number, SMALL_SHARD_BYTES),
                 expected_result,
-                "{number}"
+                "{shard_number}"
             );
         }
         assert_eq!(disk_store.status().shards, 800);
@@ -332,13 +337,13 @@ fn mostly_dead_segments_are_compacted_without_loss() {
     check_all_shards(&disk_store);
     let moved_bytes = wait_for_compaction(&disk_store);
     assert!(
-        moved_bytes >= 100 * record_bytes(SMALL_BYTES) as u64,
+        moved_bytes >= 100 * record_bytes(SMALL_SHARD_BYTES) as u64,
         "{moved_bytes} bytes moved"
     );
     check_all_shards(&disk_store);
     drop(disk_store);
     fixture.cut_power(0, None);
-    check_all_shards(&open(fixture.disk.clone(), disk_settings).unwrap());
+    check_all_shards(&open_disk_store(fixture.disk.clone(), disk_settings).unwrap());
 }
 
 #[test]
@@ -371,11 +376,11 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
             .all(|number| fetch_and_check(&disk_store, number, large_shard_bytes) == Ok(()))
     );
     delete_in_one_request(&disk_store, 0..pair_count, large_shard_bytes);
-    for number in 2000..2400 {
+    for shard_number in 2000..2400 {
         assert_eq!(
-            store_when_space_is_free(&disk_store, number),
+            store_when_space_is_free(&disk_store, shard_number),
             Ok(()),
-            "{number}"
+            "{shard_number}"
         );
     }
 }
@@ -386,21 +391,21 @@ fn compaction_survives_power_cut() {
         let mut fixture = DiskFixture::new();
         let disk_settings = test_disk_settings(SEGMENT_BYTES, 12);
         let disk_store = create_disk_store(fixture.disk.clone(), disk_settings).unwrap();
-        store_shards(&disk_store, 0..500, SMALL_BYTES);
+        store_shards(&disk_store, 0..500, SMALL_SHARD_BYTES);
         drop(disk_store);
         let stale_index_dir = fixture.dir.path().join("old-index");
         copy_dir(&fixture.index_dir(), &stale_index_dir);
-        let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
+        let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
         delete_in_one_request(
             &disk_store,
             (0..500).filter(|number| number % 5 != 0),
-            SMALL_BYTES,
+            SMALL_SHARD_BYTES,
         );
         fixture.disk.set_faults(Faults {
             flush_delay: Duration::from_micros(500),
             ..Faults::default()
         });
-        let moved_bytes_threshold = seed * 8 * record_bytes(SMALL_BYTES) as u64;
+        let moved_bytes_threshold = seed * 8 * record_bytes(SMALL_SHARD_BYTES) as u64;
         for _ in 0..1000 {
             if disk_store.compaction_moved_bytes() >= moved_bytes_threshold {
                 break;
@@ -414,17 +419,17 @@ fn compaction_survives_power_cut() {
         // Restart with no index (odd seeds), or with one from before the deletions (even seeds).
         fixture.cut_power(seed, (seed % 2 == 0).then_some(stale_index_dir.as_path()));
         drop(disk_store);
-        let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-        for number in 0..500 {
-            let expected_result = if number % 5 == 0 {
+        let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+        for shard_number in 0..500 {
+            let expected_result = if shard_number % 5 == 0 {
                 Ok(())
             } else {
                 Err(ShardError::NotFound)
             };
             assert_eq!(
-                fetch_and_check(&disk_store, number, SMALL_BYTES),
+                fetch_and_check(&disk_store, shard_number, SMALL_SHARD_BYTES),
                 expected_result,
-                "{number}, seed {seed}"
+                "{shard_number}, seed {seed}"
             );
         }
         assert_eq!(disk_store.status().shards, 100, "seed {seed}");
@@ -450,8 +455,8 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
         total_segment_file_bytes(&fixture.disk),
         disk_store.status().capacity_bytes,
     );
-    let deleted_numbers = (0..stored_count).filter(|number| !is_kept(number));
-    delete_in_one_request(&disk_store, deleted_numbers, SMALL_BYTES);
+    let deleted_shard_numbers = (0..stored_count).filter(|number| !is_kept(number));
+    delete_in_one_request(&disk_store, deleted_shard_numbers, SMALL_SHARD_BYTES);
     let was_space_released = (0..900).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
         total_segment_file_bytes(&fixture.disk) < file_bytes_when_full / 4
@@ -466,25 +471,27 @@ fn free_segments_are_returned_to_the_file_system_and_reused() {
     // release space.
     fixture.cut_power(1, None);
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    for number in 0..stored_count {
-        let expected_result = is_kept(&number).then_some(()).ok_or(ShardError::NotFound);
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    for shard_number in 0..stored_count {
+        let expected_result = is_kept(&shard_number)
+            .then_some(())
+            .ok_or(ShardError::NotFound);
         assert_eq!(
-            fetch_and_check(&disk_store, number, SMALL_BYTES),
+            fetch_and_check(&disk_store, shard_number, SMALL_SHARD_BYTES),
             expected_result,
-            "{number}"
+            "{shard_number}"
         );
     }
-    let new_numbers = 10_000..10_000 + stored_count / 2;
-    for number in new_numbers.clone() {
-        assert_eq!(store_when_space_is_free(&disk_store, number), Ok(()));
+    let new_shard_numbers = 10_000..10_000 + stored_count / 2;
+    for shard_number in new_shard_numbers.clone() {
+        assert_eq!(store_when_space_is_free(&disk_store, shard_number), Ok(()));
     }
     fixture.cut_power(2, None);
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
-    assert!(new_numbers.into_iter().all(|number| fetch_and_check(
+    let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
+    assert!(new_shard_numbers.into_iter().all(|number| fetch_and_check(
         &disk_store,
         number,
-        SMALL_BYTES
+        SMALL_SHARD_BYTES
     ) == Ok(())));
 }

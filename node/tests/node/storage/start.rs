@@ -4,12 +4,12 @@
 //! on, startup reads only the headers that are newer than the last checkpoint. Below that level, it
 //! reads all headers. It must never skip a header that it needs.
 
-use super::SMALL_BYTES;
+use super::SMALL_SHARD_BYTES;
 use crate::damaged::list_files;
 use crate::support::{
-    DISK_ID, DiskFixture, TestStore, copy_dir, create_disk_store, delete, encode_record,
-    fetch_and_check, key, open, open_with_backfill, start_shard_write, store, test_disk_settings,
-    wait,
+    DISK_ID, DiskFixture, TestStore, copy_dir, create_disk_store, delete_keys, encode_record,
+    fetch_and_check, open_disk_store, open_with_backfill, recv_with_timeout, shard_key,
+    start_shard_write, store, test_disk_settings,
 };
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use std::fs::File;
@@ -42,16 +42,16 @@ const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES,
 ///
 /// The index is stored in fjall, which trims its preallocated journal file when it is reopened.
 /// Tests can then use the length of that file to measure how much was written.
-fn create_at_level(fixture: &DiskFixture, feature_level: Level) -> TestStore {
+fn create_at_feature_level(fixture: &DiskFixture, feature_level: Level) -> TestStore {
     drop(create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
-    open_at_level(fixture, feature_level).0
+    open_at_feature_level(fixture, feature_level).0
 }
 
 /// Opens the disk and sets its feature level. Also returns the number of reads that opening took.
-fn open_at_level(fixture: &DiskFixture, feature_level: Level) -> (TestStore, u64) {
-    let reads_before = fixture.disk.read_count();
-    let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    let read_count = fixture.disk.read_count() - reads_before;
+fn open_at_feature_level(fixture: &DiskFixture, feature_level: Level) -> (TestStore, u64) {
+    let initial_read_count = fixture.disk.read_count();
+    let disk_store = open_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
+    let read_count = fixture.disk.read_count() - initial_read_count;
     disk_store.set_feature_level(feature_level);
     (disk_store, read_count)
 }
@@ -63,16 +63,16 @@ fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>
     assert!(
         result_receivers
             .iter()
-            .all(|receiver| wait(receiver) == Ok(()))
+            .all(|receiver| recv_with_timeout(receiver) == Ok(()))
     );
 }
 
 fn delete_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
     assert_eq!(
-        delete(
+        delete_keys(
             disk_store,
             shard_numbers
-                .map(|number| key(number, SHARD_BYTES))
+                .map(|number| shard_key(number, SHARD_BYTES))
                 .collect()
         ),
         Ok(())
@@ -81,7 +81,7 @@ fn delete_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64
 
 /// Damages the header of the first segment, which holds shards 0 and 1. If startup reads this
 /// header instead of taking it from the checkpoint, both shards are lost.
-fn damage_first_header(fixture: &DiskFixture) {
+fn damage_first_segment_header(fixture: &DiskFixture) {
     fixture
         .disk
         .corrupt_file(&segment_file_name(0), |contents| {
@@ -97,12 +97,12 @@ fn has_shards(disk_store: &TestStore, shard_numbers: impl IntoIterator<Item = u6
 
 #[test]
 fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
-    let count_startup_reads = |level, shard_count: u64| {
+    let count_startup_reads = |feature_level, shard_count: u64| {
         let fixture = DiskFixture::new();
-        let disk_store = create_at_level(&fixture, level);
+        let disk_store = create_at_feature_level(&fixture, feature_level);
         store_shards(&disk_store, 0..shard_count);
         drop(disk_store);
-        let (disk_store, startup_read_count) = open_at_level(&fixture, level);
+        let (disk_store, startup_read_count) = open_at_feature_level(&fixture, feature_level);
         assert!(
             has_shards(&disk_store, (0..shard_count).step_by(7))
                 && disk_store.status().shards == shard_count
@@ -127,14 +127,14 @@ fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
 fn no_segment_generation_is_missed_at_any_crash_point() {
     for writes_before_failure in 0..32 {
         let fixture = DiskFixture::new();
-        let disk_store = create_at_level(&fixture, Level::NEWEST);
+        let disk_store = create_at_feature_level(&fixture, Level::NEWEST);
         store_shards(&disk_store, 0..22);
         delete_shards(&disk_store, 2..22);
         drop(disk_store);
         let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
-        damage_first_header(&fixture);
-        let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
+        damage_first_segment_header(&fixture);
+        let (disk_store, _) = open_at_feature_level(&fixture, Level::NEWEST);
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults {
             writes_before_failure: Some(writes_before_failure),
@@ -155,7 +155,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
                 ..DiskFixture::new()
             };
             restarted_fixture.cut_power(seed, Some(&checkpointed_index_dir));
-            let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
+            let (disk_store, _) = open_at_feature_level(&restarted_fixture, Level::NEWEST);
             assert!(
                 has_shards(&disk_store, (0..2).chain(100..100 + stored_count)),
                 "{label}"
@@ -167,7 +167,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
             );
             store_shards(&disk_store, 200..210);
             drop(disk_store);
-            let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
+            let (disk_store, _) = open_at_feature_level(&restarted_fixture, Level::NEWEST);
             assert!(
                 has_shards(
                     &disk_store,
@@ -193,13 +193,13 @@ fn open_index_journal(index_dir: &Path) -> File {
 #[test]
 fn partial_checkpoint_is_ignored() {
     let fixture = DiskFixture::new();
-    let disk_store = create_at_level(&fixture, Level::NEWEST);
+    let disk_store = create_at_feature_level(&fixture, Level::NEWEST);
     store_shards(&disk_store, 0..40);
     delete_shards(&disk_store, 10..20);
     drop(disk_store);
     let index_dir = fixture.index_dir();
     let journal_bytes_before = open_index_journal(&index_dir).metadata().unwrap().len();
-    let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
+    let (disk_store, _) = open_at_feature_level(&fixture, Level::NEWEST);
     store_shards(&disk_store, 40..60);
     delete_shards(&disk_store, 20..30);
     drop(disk_store);
@@ -208,7 +208,7 @@ fn partial_checkpoint_is_ignored() {
         journal_bytes_after > journal_bytes_before + 1000,
         "the index journal grew only from {journal_bytes_before} to {journal_bytes_after} bytes"
     );
-    damage_first_header(&fixture);
+    damage_first_segment_header(&fixture);
     for kept_twelfths in 0..=12 {
         let kept_journal_bytes = journal_bytes_before
             + (journal_bytes_after - journal_bytes_before) * kept_twelfths / 12;
@@ -220,7 +220,7 @@ fn partial_checkpoint_is_ignored() {
         open_index_journal(&restarted_fixture.index_dir())
             .set_len(kept_journal_bytes)
             .unwrap();
-        let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
+        let (disk_store, _) = open_at_feature_level(&restarted_fixture, Level::NEWEST);
         assert!(
             has_shards(&disk_store, (0..10).chain(30..60)),
             "journal truncated to {kept_journal_bytes} bytes; the checkpoint spans bytes {journal_bytes_before} to {journal_bytes_after}"
@@ -242,18 +242,22 @@ fn read_checkpoint(index_dir: &Path, segment_count: u32) -> (Vec<u8>, Vec<Option
         .keyspace("meta", KeyspaceCreateOptions::default)
         .unwrap();
     let read_value = |key: &[u8]| meta_keyspace.get(key).unwrap().map(|value| value.to_vec());
-    let summaries = (0..segment_count)
-        .map(|number| read_value(&[&b"segment"[..], &number.to_be_bytes()].concat()));
-    (read_value(b"checkpoint").unwrap(), summaries.collect())
+    let segment_summaries = (0..segment_count).map(|segment_number| {
+        read_value(&[&b"segment"[..], &segment_number.to_be_bytes()].concat())
+    });
+    (
+        read_value(b"checkpoint").unwrap(),
+        segment_summaries.collect(),
+    )
 }
 
 #[test]
 fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     let fixture = DiskFixture::new();
-    let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
+    let disk_store = create_at_feature_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..60);
     drop(disk_store);
-    let (disk_store, _) = open_at_level(&fixture, OLD_RELEASE_LEVEL);
+    let (disk_store, _) = open_at_feature_level(&fixture, OLD_RELEASE_LEVEL);
     delete_shards(&disk_store, 20..30);
     store_shards(&disk_store, 60..64);
     // Wait until the store has preallocated the next segment, so that the checkpoint includes it.
@@ -261,21 +265,21 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     drop(disk_store);
     // The old release expects each segment's summary in format version 1. That format starts with a
     // version byte, followed by the `order` field of the segment's header.
-    let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
+    let (checkpoint, segment_summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
-    for (segment_number, summary) in (0..).zip(summaries) {
-        let (summary, mut order) = (
+    for (segment_number, summary) in (0..).zip(segment_summaries) {
+        let (summary, mut creation_order) = (
             summary.unwrap_or_else(|| panic!("no summary of segment {segment_number}")),
             0,
         );
         fixture
             .disk
             .corrupt_file(&segment_file_name(segment_number), |contents| {
-                order = SegmentHeader::from_bytes(contents).unwrap().order;
+                creation_order = SegmentHeader::from_bytes(contents).unwrap().order;
             });
         assert_eq!(
             (summary[0], &summary[1..9]),
-            (1, &order.to_le_bytes()[..]),
+            (1, &creation_order.to_le_bytes()[..]),
             "segment {segment_number}"
         );
     }
@@ -300,10 +304,10 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
             .unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
     }
-    let present_shards = || (0..20).chain(30..64);
-    let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
+    let present_shard_numbers = || (0..20).chain(30..64);
+    let (disk_store, startup_read_count) = open_at_feature_level(&fixture, Level::NEWEST);
     assert!(
-        startup_read_count > 60 && has_shards(&disk_store, present_shards()),
+        startup_read_count > 60 && has_shards(&disk_store, present_shard_numbers()),
         "{startup_read_count} reads"
     );
     fixture.wait_until_idle();
@@ -313,10 +317,10 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
         2,
         "the checkpoint must have version 2, which makes the old release rebuild the index"
     );
-    let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
+    let (disk_store, startup_read_count) = open_at_feature_level(&fixture, Level::NEWEST);
     assert!(
         startup_read_count < 30
-            && has_shards(&disk_store, present_shards())
+            && has_shards(&disk_store, present_shard_numbers())
             && disk_store.status().shards == 54,
         "{startup_read_count} reads"
     );
@@ -324,14 +328,14 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
 
 #[test]
 fn all_headers_are_read_without_intact_generation_journal() {
-    for case in [
+    for journal_state in [
         "missing",
         "damaged",
         "older than the checkpoint",
         "wrapped around",
     ] {
         let fixture = DiskFixture::new();
-        let disk_store = create_at_level(&fixture, Level::NEWEST);
+        let disk_store = create_at_feature_level(&fixture, Level::NEWEST);
         store_shards(&disk_store, 0..40);
         drop(disk_store);
         let mut old_journal = Vec::new();
@@ -342,7 +346,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
             });
         let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
-        let (disk_store, startup_read_count) = open_at_level(&fixture, Level::NEWEST);
+        let (disk_store, startup_read_count) = open_at_feature_level(&fixture, Level::NEWEST);
         assert!(startup_read_count < 30, "{startup_read_count} reads");
         store_shards(&disk_store, 40..80);
         drop(disk_store);
@@ -350,15 +354,15 @@ fn all_headers_are_read_without_intact_generation_journal() {
             disk: fixture.disk.clone(),
             ..DiskFixture::new()
         };
-        let index_dir = if case == "wrapped around" {
+        let index_dir = if journal_state == "wrapped around" {
             checkpointed_index_dir
         } else {
             fixture.index_dir()
         };
         restarted_fixture.cut_power(0, Some(&index_dir));
-        restarted_fixture
-            .disk
-            .corrupt_file(GENERATION_JOURNAL_FILE, |contents| match case {
+        restarted_fixture.disk.corrupt_file(
+            GENERATION_JOURNAL_FILE,
+            |contents| match journal_state {
                 "missing" => contents.clear(),
                 "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
                 "older than the checkpoint" => *contents = old_journal,
@@ -367,17 +371,20 @@ fn all_headers_are_read_without_intact_generation_journal() {
                 _ => contents
                     .chunks_mut(64 << 10)
                     .for_each(|ring_copy| ring_copy[..30 * 64].fill(0)),
-            });
-        let (disk_store, startup_read_count) = open_at_level(&restarted_fixture, Level::NEWEST);
+            },
+        );
+        let (disk_store, startup_read_count) =
+            open_at_feature_level(&restarted_fixture, Level::NEWEST);
         assert!(
             startup_read_count > 80 && has_shards(&disk_store, 0..80),
-            "{case}: {startup_read_count} reads"
+            "{journal_state}: {startup_read_count} reads"
         );
         drop(disk_store);
-        let (disk_store, startup_read_count) = open_at_level(&restarted_fixture, Level::NEWEST);
+        let (disk_store, startup_read_count) =
+            open_at_feature_level(&restarted_fixture, Level::NEWEST);
         assert!(
             startup_read_count < 30 && has_shards(&disk_store, 0..80),
-            "{case}, after reopening: {startup_read_count} reads"
+            "{journal_state}, after reopening: {startup_read_count} reads"
         );
     }
 }
@@ -385,9 +392,9 @@ fn all_headers_are_read_without_intact_generation_journal() {
 #[test]
 fn damaged_checkpointed_header_is_rewritten() {
     let mut fixture = DiskFixture::new();
-    let disk_store = create_at_level(&fixture, Level::NEWEST);
+    let disk_store = create_at_feature_level(&fixture, Level::NEWEST);
     store_shards(&disk_store, 0..4);
-    damage_first_header(&fixture);
+    damage_first_segment_header(&fixture);
     let is_header_valid = || {
         let mut header = None;
         fixture
@@ -406,7 +413,7 @@ fn damaged_checkpointed_header_is_rewritten() {
     drop(disk_store);
     fixture.cut_power(0, None);
     assert!(
-        has_shards(&open_at_level(&fixture, Level::NEWEST).0, 0..4),
+        has_shards(&open_at_feature_level(&fixture, Level::NEWEST).0, 0..4),
         "the rewritten header must allow recovery without an index"
     );
 }
@@ -414,16 +421,16 @@ fn damaged_checkpointed_header_is_rewritten() {
 #[test]
 fn disk_too_full_for_generation_journal_is_still_served() {
     let fixture = DiskFixture::new();
-    let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
+    let disk_store = create_at_feature_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..20);
     fixture.wait_until_idle();
     // Leave just enough space for checkpoints.
     let used_bytes: u64 = {
         let mut used_bytes = 0;
-        for name in fixture.disk.file_names() {
+        for file_name in fixture.disk.file_names() {
             fixture
                 .disk
-                .corrupt_file(&name, |contents| used_bytes += contents.len() as u64);
+                .corrupt_file(&file_name, |contents| used_bytes += contents.len() as u64);
         }
         used_bytes
     };
@@ -442,10 +449,10 @@ fn disk_too_full_for_generation_journal_is_still_served() {
             .iter()
             .any(|name| name == GENERATION_JOURNAL_FILE)
     );
-    let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
+    let (disk_store, _) = open_at_feature_level(&fixture, Level::NEWEST);
     assert!(has_shards(&disk_store, 10..20) && !disk_store.is_poisoned());
     fixture.disk.set_faults(Faults::default());
-    assert_eq!(store(&disk_store, 100, SMALL_BYTES), Ok(()));
+    assert_eq!(store(&disk_store, 100, SMALL_SHARD_BYTES), Ok(()));
     drop(disk_store);
     assert!(
         fixture
@@ -460,36 +467,46 @@ fn disk_too_full_for_generation_journal_is_still_served() {
 fn write_segment_files(dir: &Path, segment_count: u32) {
     let superblock = read_superblock_from_dir(dir).unwrap().unwrap();
     for segment_number in 0..segment_count {
-        let log_order = u64::from(segment_number) + 1;
+        let creation_order = u64::from(segment_number) + 1;
         let header = SegmentHeader {
-            generation_id: log_order << 20,
-            order: log_order,
-            min_sequence: log_order,
-            disk_generation: superblock.generation,
+            generation_id: creation_order << 20,
+            order: creation_order,
+            min_sequence: creation_order,
+            disk_generation: superblock.disk_generation,
             segment_bytes: superblock.segment_bytes,
             number: segment_number,
         };
-        let mut contents = vec![0; FIRST_RECORD_OFFSET as usize + record_bytes(SMALL_BYTES)];
-        let (headers, record) = contents.split_at_mut(FIRST_RECORD_OFFSET as usize);
-        headers
+        let mut segment_contents =
+            vec![0; FIRST_RECORD_OFFSET as usize + record_bytes(SMALL_SHARD_BYTES)];
+        let (header_blocks, record) = segment_contents.split_at_mut(FIRST_RECORD_OFFSET as usize);
+        header_blocks
             .chunks_mut(4096)
             .for_each(|header_block| header_block[..64].copy_from_slice(&header.to_bytes()));
-        encode_record(record, u64::from(segment_number), SMALL_BYTES, DISK_ID);
+        encode_record(
+            record,
+            u64::from(segment_number),
+            SMALL_SHARD_BYTES,
+            DISK_ID,
+        );
         let record_bytes = record.len() as u32;
         let stamp = RecordStamp {
             segment_generation: header.generation_id,
-            sequence_number: log_order,
+            sequence_number: creation_order,
             record_bytes,
             offset: FIRST_RECORD_OFFSET,
         };
         assert!(stamp.write(crc64, record));
-        std::fs::write(dir.join(segment_file_name(segment_number)), contents).unwrap();
+        std::fs::write(
+            dir.join(segment_file_name(segment_number)),
+            segment_contents,
+        )
+        .unwrap();
     }
 }
 
 #[test]
 #[ignore = "benchmark: startup time with 20,000 segments, with and without an index"]
-fn measure_start_time() {
+fn measure_startup_time() {
     let dir = tempfile::tempdir().unwrap();
     let (open_disk, segment_count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
     let disk_settings = test_disk_settings(64 << 20, 2 * u64::from(segment_count));
@@ -501,7 +518,7 @@ fn measure_start_time() {
         "| start with {segment_count} segments | served after | index complete after | closed in \
          |\n|---|---:|---:|---:|"
     );
-    let measure_startup = |label: &str, level: Level, foreground_segments_max: usize| {
+    let measure_startup = |label: &str, feature_level: Level, foreground_segments_max: usize| {
         let open_started_at = Instant::now();
         let disk_store =
             open_with_backfill(open_disk(), disk_settings, foreground_segments_max).unwrap();
@@ -510,7 +527,7 @@ fn measure_start_time() {
             std::thread::sleep(Duration::from_millis(1));
         }
         let time_to_full_index = open_started_at.elapsed();
-        disk_store.set_feature_level(level);
+        disk_store.set_feature_level(feature_level);
         assert_eq!(
             disk_store.status().shards,
             u64::from(segment_count),
@@ -518,11 +535,11 @@ fn measure_start_time() {
         );
         // Wait until the store has finished pre-zeroing segments.
         std::thread::sleep(Duration::from_millis(500));
-        let open_started_at = Instant::now();
+        let close_started_at = Instant::now();
         drop(disk_store);
         println!(
             "| {label} | {time_to_serve:.1?} | {time_to_full_index:.1?} | {:.1?} |",
-            open_started_at.elapsed()
+            close_started_at.elapsed()
         );
     };
     measure_startup(

@@ -232,7 +232,7 @@ pub(super) fn encode_record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -
 
 /// Returns an error for any nonzero Kafka error code.
 pub(super) fn check_error_code(code: i16) -> io::Result<()> {
-    let name = match code {
+    let error_name = match code {
         0 => return Ok(()),
         3 => "UNKNOWN_TOPIC_OR_PARTITION",
         5 => "LEADER_NOT_AVAILABLE",
@@ -245,7 +245,9 @@ pub(super) fn check_error_code(code: i16) -> io::Result<()> {
         29 => "TOPIC_AUTHORIZATION_FAILED",
         _ => return Err(io::Error::other(format!("Kafka error {code}"))),
     };
-    Err(io::Error::other(format!("Kafka error {code} ({name})")))
+    Err(io::Error::other(format!(
+        "Kafka error {code} ({error_name})"
+    )))
 }
 
 fn put_string(out: &mut Vec<u8>, text: &str) {

@@ -2,7 +2,7 @@
 //! a write grant must *seal* it before reading the memory. Sealing revokes the grant and waits for
 //! any WRITE in progress.
 
-use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, GrantedMemory};
+use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKeySource, GrantTable, GrantedMemory};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
 use crate::wire::payload::EncryptedWrite;
 use crate::{GrantError, Remote, WriteGrantError};
@@ -155,9 +155,9 @@ impl DeviceGrant {
 
     /// Revokes the grant, and waits until the peer can no longer access the memory.
     pub async fn revoke(mut self) {
-        if let Err(receiver) = self.handle.revoke(true) {
+        if let Err(revocation_receiver) = self.handle.revoke(true) {
             // GPU grants have no buffer to send back. The channel closes once the key is revoked.
-            let _ = receiver.await;
+            let _ = revocation_receiver.await;
         }
     }
 }
@@ -176,17 +176,17 @@ pub(crate) fn grant_gpu_memory(
     range: &Range<usize>,
     access: AccessRight,
     ttl: Duration,
-    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
+    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError>,
 ) -> Result<DeviceGrant, GrantError> {
-    let (start, bytes) = checked_start_and_length(range, region.bytes())?;
+    let (start, range_bytes) = checked_start_and_length(range, region.bytes())?;
     let address = ADDRESS_BASE + region.adopted_memory().offset() as u64 + start;
-    let key = allocate_key(address, bytes, access)?;
+    let key = allocate_key(address, range_bytes, access)?;
     let insert_result = table.insert(
-        GrantedMemory::OnDevice {
+        GrantedMemory::Gpu {
             _keepalive: region.keepalive(),
         },
         address,
-        bytes,
+        range_bytes,
         ttl,
         key,
     );
@@ -200,21 +200,28 @@ pub(crate) fn grant_write(
     buffer: Buffer,
     range: Range<usize>,
     ttl: Duration,
-    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
+    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError>,
 ) -> Result<Grant<Unsealed>, WriteGrantError> {
-    let result = checked_start_and_length(&range, buffer.len()).and_then(|(start, bytes)| {
-        let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
-        Ok((
-            address,
-            bytes,
-            allocate_key(address, bytes, AccessRight::Write)?,
-        ))
-    });
-    let (address, bytes, key) = match result {
+    let grant_params_result =
+        checked_start_and_length(&range, buffer.len()).and_then(|(start, range_bytes)| {
+            let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
+            Ok((
+                address,
+                range_bytes,
+                allocate_key(address, range_bytes, AccessRight::Write)?,
+            ))
+        });
+    let (address, range_bytes, key) = match grant_params_result {
         Ok(grant_params) => grant_params,
         Err(error) => return Err(WriteGrantError { error, buffer }),
     };
-    match table.insert(GrantedMemory::Writable(buffer), address, bytes, ttl, key) {
+    match table.insert(
+        GrantedMemory::Writable(buffer),
+        address,
+        range_bytes,
+        ttl,
+        key,
+    ) {
         Ok(handle) => Ok(Grant {
             handle,
             range,
@@ -231,13 +238,19 @@ pub(crate) fn grant_read(
     source: &Frozen,
     range: Range<usize>,
     ttl: Duration,
-    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
+    allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKeySource, GrantError>,
 ) -> Result<ReadGrant, GrantError> {
-    let (_, bytes) = checked_start_and_length(&range, source.len())?;
+    let (_, range_bytes) = checked_start_and_length(&range, source.len())?;
     let source = source.slice(range).ok_or(GrantError::OutOfRange)?;
     let address = ADDRESS_BASE + source.pool_offset() as u64;
-    let key = allocate_key(address, bytes, AccessRight::Read)?;
-    let insert_result = table.insert(GrantedMemory::Readable(source), address, bytes, ttl, key);
+    let key = allocate_key(address, range_bytes, AccessRight::Read)?;
+    let insert_result = table.insert(
+        GrantedMemory::Readable(source),
+        address,
+        range_bytes,
+        ttl,
+        key,
+    );
     let handle = insert_result.map_err(|(error, _)| error)?;
     Ok(ReadGrant { handle })
 }
@@ -247,21 +260,21 @@ pub(crate) fn random_key(
     _address: u64,
     _bytes: u32,
     _access: AccessRight,
-) -> Result<GrantKey, GrantError> {
-    Ok(GrantKey::Random)
+) -> Result<GrantKeySource, GrantError> {
+    Ok(GrantKeySource::Random)
 }
 
 fn checked_start_and_length(
     range: &Range<usize>,
     buffer_len: usize,
 ) -> Result<(u64, u32), GrantError> {
-    let bytes = range
+    let range_bytes = range
         .end
         .checked_sub(range.start)
         .ok_or(GrantError::OutOfRange)?;
-    let bytes = u32::try_from(bytes).map_err(|_| GrantError::OutOfRange)?;
+    let range_bytes = u32::try_from(range_bytes).map_err(|_| GrantError::OutOfRange)?;
     if range.end > buffer_len {
         return Err(GrantError::OutOfRange);
     }
-    Ok((range.start as u64, bytes))
+    Ok((range.start as u64, range_bytes))
 }

@@ -59,9 +59,12 @@ impl AddressHandle {
 impl Drop for AddressHandle {
     fn drop(&mut self) {
         // SAFETY: we created the handle, and posted requests have their own copy of the address.
-        let code = unsafe { ibv_destroy_ah(self.handle.as_ptr()) };
-        if code != 0 {
-            tracing::error!(code, "failed to destroy an RDMA address handle");
+        let return_code = unsafe { ibv_destroy_ah(self.handle.as_ptr()) };
+        if return_code != 0 {
+            tracing::error!(
+                code = return_code,
+                "failed to destroy an RDMA address handle"
+            );
         }
     }
 }
@@ -83,7 +86,7 @@ pub(super) fn address_attributes(
     // SAFETY: a plain structure of numbers; zero is a valid value of each.
     let mut attributes = unsafe { zeroed::<ibv_ah_attr>() };
     attributes.port_num = port.number;
-    (attributes.grh.traffic_class, attributes.sl) = port.qos;
+    (attributes.grh.traffic_class, attributes.sl) = port.traffic_class_and_sl;
     if !port.is_ethernet {
         attributes.dlid = target.lid;
     }

@@ -2,7 +2,7 @@
 //! names a remote endpoint (a DC target), to which the device connects on demand.
 //!
 //! An initiator is created once and leased to one transfer at a time ([`super::initiator_pool`]). A
-//! failure puts the initiator in the error state, and `reset` makes it reusable. The kernel defines
+//! failure puts the initiator in the error state, and `reset_or_destroy` makes it reusable. The kernel defines
 //! the allowed state transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
 //! Invariant: while an initiator is not leased, `post` fails and the device moves no data for it.
@@ -47,7 +47,7 @@ enum Phase {
     /// Ready to send, and not leased.
     Idle,
     /// Leased to a transfer.
-    InUse,
+    Leased,
     Destroyed,
 }
 
@@ -68,7 +68,7 @@ impl InitiatorQueuePair {
         let mlx5 = Mlx5Library::for_device(context)
             .map_err(|error| ForeignError::NotSupported(error.to_string()))?;
         let device_max_reads = context
-            .attributes()
+            .query_attributes()
             .map_err(ForeignError::Device)?
             .max_qp_init_rd_atom;
         let handles = mlx5
@@ -108,9 +108,9 @@ impl InitiatorQueuePair {
         match initiator_state.phase {
             Phase::Reset => self.transition_to_rts(&initiator_state, port)?,
             Phase::Idle => {}
-            Phase::InUse | Phase::Destroyed => return Err(io::ErrorKind::NotConnected.into()),
+            Phase::Leased | Phase::Destroyed => return Err(io::ErrorKind::NotConnected.into()),
         }
-        initiator_state.phase = Phase::InUse;
+        initiator_state.phase = Phase::Leased;
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl InitiatorQueuePair {
         attributes.qp_state = state::IBV_QPS_RTR;
         attributes.path_mtu = port.mtu;
         attributes.ah_attr.port_num = port.number;
-        attributes.ah_attr.sl = port.qos.1;
+        attributes.ah_attr.sl = port.traffic_class_and_sl.1;
         let attribute_mask = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
         // Older kernels reject a service level in this transition, so retry without it. Those
         // kernels use the service level in each request's address handle.
@@ -163,7 +163,7 @@ impl InitiatorQueuePair {
         destination: &DcDestination,
     ) -> io::Result<()> {
         let initiator_state = self.initiator_state.read();
-        if initiator_state.phase != Phase::InUse {
+        if initiator_state.phase != Phase::Leased {
             return Err(io::ErrorKind::NotConnected.into());
         }
         let (local_buffer, remote_address, remote_key, is_read) = match request.kind {
@@ -213,26 +213,26 @@ impl InitiatorQueuePair {
     /// next transfer needs no state transition.
     pub(super) fn set_idle(&self) {
         let mut initiator_state = self.initiator_state.write();
-        if initiator_state.phase == Phase::InUse {
+        if initiator_state.phase == Phase::Leased {
             initiator_state.phase = Phase::Idle;
         }
     }
 
     /// Ends a failed or cancelled transfer by resetting the queue pair, or by destroying it if the
     /// reset fails. Returns true if the device is guaranteed to move no more data for the transfer.
-    pub(super) fn reset(&self) -> bool {
+    pub(super) fn reset_or_destroy(&self) -> bool {
         {
             let initiator_state = self.initiator_state.read();
-            if initiator_state.phase == Phase::InUse {
+            if initiator_state.phase == Phase::Leased {
                 // Enter the error state first, so that a concurrent `post` finishes sooner.
                 // SAFETY: a live queue pair.
                 unsafe { enter_error_state(initiator_state.handles.pair) };
             }
         }
-        // Hold the write lock throughout, so that a concurrent call to `reset` cannot return before
+        // Hold the write lock throughout, so that a concurrent call to `reset_or_destroy` cannot return before
         // the queue pair is reset.
         let mut initiator_state = self.initiator_state.write();
-        if initiator_state.phase != Phase::InUse {
+        if initiator_state.phase != Phase::Leased {
             return !initiator_state.is_leaked;
         }
         // SAFETY: a plain structure of numbers; zero is a valid value of each.

@@ -45,14 +45,14 @@ pub(super) enum OperationMemory {
 /// The channel for an operation's result. A READ returns its buffer, and a WRITE returns `()`.
 pub(super) enum ResultSender {
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
-    Unit(oneshot::Sender<Result<(), OperationError>>),
+    WithoutBuffer(oneshot::Sender<Result<(), OperationError>>),
 }
 
 impl ResultSender {
     fn send_error(self, error: OperationError) {
         match self {
             Self::Buffer(sender) => drop(sender.send(Err(error))),
-            Self::Unit(sender) => drop(sender.send(Err(error))),
+            Self::WithoutBuffer(sender) => drop(sender.send(Err(error))),
         }
     }
 }
@@ -70,7 +70,7 @@ struct LinkState {
 }
 
 pub(super) struct Link {
-    number: usize,
+    link_id: usize,
     state: Mutex<LinkState>,
     send_queue_permits: Semaphore,
     immediate_notify: Notify,
@@ -95,11 +95,11 @@ impl Link {
             next_request_id: 0,
             posted_receive_count: 0,
             received_immediates: VecDeque::new(),
-            is_connected: transport.is_connected(),
+            is_connected: transport.starts_connected(),
             error: None,
         };
         Self {
-            number: link_id,
+            link_id,
             state: Mutex::new(state),
             send_queue_permits: Semaphore::new(SENDS_MAX as usize),
             immediate_notify: Notify::new(),
@@ -154,25 +154,25 @@ impl Link {
     /// it.
     pub(super) fn register(
         &self,
-        offset: usize,
+        pool_offset: usize,
         bytes: usize,
         access: Access,
     ) -> io::Result<MemoryRegion> {
-        let memory = self
+        let start_ptr = self
             .domain_state
             .pool
             .mapping()
             .base_address()
             .as_ptr()
-            .wrapping_add(offset);
+            .wrapping_add(pool_offset);
         // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The caller
         // keeps this link alive for as long as the region, and the link keeps the pool alive.
         unsafe {
             MemoryRegion::register(
                 &self.protection_domain,
-                memory,
+                start_ptr,
                 bytes,
-                ADDRESS_BASE + offset as u64,
+                ADDRESS_BASE + pool_offset as u64,
                 access,
             )
         }
@@ -187,7 +187,7 @@ impl Link {
         remote_address: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
-        let (offset, is_valid_pool_range) = match &memory {
+        let (pool_offset, is_valid_pool_range) = match &memory {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
                 self.domain_state.pool.owns_buffer(buffer)
@@ -203,16 +203,16 @@ impl Link {
         };
         // The memory pool is registered only in the shared protection domain. A queue pair with its
         // own protection domain (`PeerAccess::WriteOnly`) therefore cannot post READs or WRITEs.
-        let is_shared_domain = Arc::ptr_eq(
+        let uses_shared_protection_domain = Arc::ptr_eq(
             &self.protection_domain,
             &self.domain_state.protection_domain,
         );
         let length = u32::try_from(bytes)
             .ok()
-            .filter(|_| is_valid_pool_range && is_shared_domain);
+            .filter(|_| is_valid_pool_range && uses_shared_protection_domain);
         let length = length.ok_or(OperationError::LocalProtection)?;
         let local_buffer = LocalBuffer {
-            address: ADDRESS_BASE + offset as u64,
+            address: ADDRESS_BASE + pool_offset as u64,
             bytes: length,
             key: self.domain_state.pool_region.local_key(),
         };
@@ -235,9 +235,9 @@ impl Link {
             .await
             .map_err(|_| OperationError::Flushed)?
             .forget();
-        let id = self.add_pending(memory, result_sender)?;
+        let request_id = self.add_pending_operation(memory, result_sender)?;
         let request = WorkRequest {
-            id,
+            id: request_id,
             signalled: true,
             kind: work_kind,
         };
@@ -253,7 +253,7 @@ impl Link {
         self.post_to_device(request)
     }
 
-    fn add_pending(
+    fn add_pending_operation(
         &self,
         memory: OperationMemory,
         result_sender: ResultSender,
@@ -262,17 +262,19 @@ impl Link {
         if state.error.is_some() || !state.is_connected {
             return Err(OperationError::Flushed);
         }
-        let id = state.next_request_id;
-        state.next_request_id = (id + 1) & !RECEIVE_ID_FLAG;
-        state.pending_operations.insert(id, (memory, result_sender));
-        Ok(id)
+        let request_id = state.next_request_id;
+        state.next_request_id = (request_id + 1) & !RECEIVE_ID_FLAG;
+        state
+            .pending_operations
+            .insert(request_id, (memory, result_sender));
+        Ok(request_id)
     }
 
     fn post_to_device(&self, request: WorkRequest) -> Result<(), OperationError> {
-        let id = request.id;
+        let request_id = request.id;
         self.transport.post(request).map_err(|error| {
             tracing::debug!(%error, "failed to post an RDMA READ or WRITE");
-            self.close_with_error(Some(id), OperationError::RetryExceeded);
+            self.close_with_error(Some(request_id), OperationError::RetryExceeded);
             OperationError::RetryExceeded
         })
     }
@@ -320,12 +322,12 @@ impl Link {
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
             let mut completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
-            let count = self.transport.completion_queue().poll(&mut completions);
+            let completion_count = self.transport.completion_queue().poll(&mut completions);
             completions
                 .iter()
-                .take(count)
+                .take(completion_count)
                 .for_each(|completion| self.handle_completion(completion));
-            if count < POLL_BATCH_SIZE {
+            if completion_count < POLL_BATCH_SIZE {
                 return;
             }
         }
@@ -340,14 +342,14 @@ impl Link {
             );
         }
         if is_receive {
-            return self.on_receive(completion);
+            return self.handle_receive_completion(completion);
         }
-        let entry = self
+        let pending_operation = self
             .state
             .lock()
             .pending_operations
             .remove(&completion.wr_id);
-        let Some((memory, result_sender)) = entry else {
+        let Some((memory, result_sender)) = pending_operation else {
             return;
         };
         self.send_queue_permits.add_permits(1);
@@ -355,7 +357,7 @@ impl Link {
             (OperationMemory::Buffer(buffer), ResultSender::Buffer(sender)) => {
                 drop(sender.send(Ok(buffer)));
             }
-            (memory, ResultSender::Unit(sender)) => {
+            (memory, ResultSender::WithoutBuffer(sender)) => {
                 drop(memory);
                 let _ = sender.send(Ok(()));
             }
@@ -363,7 +365,7 @@ impl Link {
         }
     }
 
-    fn on_receive(&self, completion: &ibv_wc) {
+    fn handle_receive_completion(&self, completion: &ibv_wc) {
         if completion.opcode != opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             return self.close_with_error(None, OperationError::RemoteOperation);
         }
@@ -382,10 +384,10 @@ impl Link {
 
     /// Closes the queue pair and fails all outstanding operations. Idempotent.
     ///
-    /// The operation with the id `failed_id` fails with `error`, and the others fail with
-    /// `Flushed`. If `failed_id` is `None`, all fail with `error`. The device transfers no data for
+    /// The operation with the id `failed_request_id` fails with `error`, and the others fail with
+    /// `Flushed`. If `failed_request_id` is `None`, all fail with `error`. The device transfers no data for
     /// this queue pair after this returns.
-    pub(super) fn close_with_error(&self, failed_id: Option<u64>, error: OperationError) {
+    pub(super) fn close_with_error(&self, failed_request_id: Option<u64>, error: OperationError) {
         let (pending_operations, is_idle) = {
             let mut state = self.state.lock();
             let is_idle = state.error.is_none() && state.pending_operations.is_empty();
@@ -395,11 +397,12 @@ impl Link {
         self.send_queue_permits.close();
         self.immediate_notify.notify_waiters();
         let is_stopped = self.transport.stop(is_idle);
-        for (id, (memory, result_sender)) in pending_operations {
+        for (request_id, (memory, result_sender)) in pending_operations {
             if !is_stopped {
                 std::mem::forget(memory);
             }
-            let is_failed_operation = failed_id.is_none_or(|failed_id| failed_id == id);
+            let is_failed_operation =
+                failed_request_id.is_none_or(|failed_request_id| failed_request_id == request_id);
             result_sender.send_error(if is_failed_operation {
                 error
             } else {
@@ -424,7 +427,7 @@ impl Drop for CloseOnCancelGuard<'_> {
 impl Drop for Link {
     fn drop(&mut self) {
         self.close_with_error(None, OperationError::Flushed);
-        self.domain_state.remove_link(self.number);
+        self.domain_state.remove_link(self.link_id);
     }
 }
 

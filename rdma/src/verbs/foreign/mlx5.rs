@@ -114,8 +114,8 @@ impl Mlx5Library {
     /// Returns the loaded library, or an error if it cannot be loaded or does not support the
     /// device.
     pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
-        static LOADED: OnceLock<Result<Mlx5Library, Mlx5Error>> = OnceLock::new();
-        let library = LOADED
+        static LOADED_LIBRARY: OnceLock<Result<Mlx5Library, Mlx5Error>> = OnceLock::new();
+        let library = LOADED_LIBRARY
             .get_or_init(Self::load)
             .as_ref()
             .map_err(Clone::clone)?;

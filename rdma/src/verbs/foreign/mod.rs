@@ -72,7 +72,7 @@ pub(super) struct ForeignDomainState {
     port: Port,
     pool_region: MemoryRegion,
     protection_domain: Arc<ProtectionDomain>,
-    links: RwLock<HashMap<usize, Weak<Link>>>,
+    links_by_id: RwLock<HashMap<usize, Weak<Link>>>,
     next_link_id: AtomicUsize,
     completion_task: Mutex<Option<JoinHandle<()>>>,
     completion_channel: Arc<CompletionChannel>,
@@ -86,15 +86,21 @@ impl ForeignDomain {
     /// Finds the device, and registers the pool with it.
     pub fn open(config: ForeignConfig) -> Result<Self, OpenError> {
         available()?;
-        let bytes = config.pool_bytes;
-        let device_error = |source| OpenError::Device { bytes, source };
+        let pool_bytes = config.pool_bytes;
+        let device_error = |source| OpenError::Device {
+            bytes: pool_bytes,
+            source,
+        };
         let (device, port) = find_device(&config).map_err(device_error)?;
         let pool = Pool::create_for_devices(
             &format!("tenfour-{}", config.name),
-            bytes,
+            pool_bytes,
             device_numa_node(&device.name()),
         )
-        .map_err(|source| OpenError::Memory { bytes, source })?;
+        .map_err(|source| OpenError::Memory {
+            bytes: pool_bytes,
+            source,
+        })?;
         let protection_domain =
             Arc::new(ProtectionDomain::allocate(&device).map_err(device_error)?);
         let pool_base = pool.mapping().base_address().as_ptr();
@@ -126,7 +132,7 @@ impl ForeignDomain {
             port,
             pool_region: pool_region.map_err(device_error)?,
             protection_domain,
-            links: RwLock::default(),
+            links_by_id: RwLock::default(),
             next_link_id: AtomicUsize::new(1),
             completion_task: Mutex::default(),
             completion_channel,
@@ -143,7 +149,7 @@ impl ForeignDomain {
     /// Returns whether the device has been removed. If so, this domain is unusable, but a new one
     /// may work.
     pub fn is_device_removed(&self) -> bool {
-        self.0.device.attributes().is_err()
+        self.0.device.query_attributes().is_err()
     }
 
     /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen from the
@@ -159,7 +165,7 @@ impl ForeignDomain {
             .map_err(ForeignError::Device)?;
         let link_id = domain_state.next_link_id.fetch_add(1, Ordering::Relaxed);
         let create_link = || {
-            let gid = domain_state
+            let local_gid = domain_state
                 .port
                 .select_source_gid(peer_gid)
                 .ok_or(io::ErrorKind::AddrNotAvailable)?;
@@ -187,7 +193,7 @@ impl ForeignDomain {
                 link_id,
                 Transport::Rc(queue_pair, completion_queue),
                 protection_domain,
-                gid,
+                local_gid,
             ))
         };
         create_link().map_err(ForeignError::Device)
@@ -214,11 +220,11 @@ impl ForeignDomain {
         let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
         // May block while the kernel resolves the target's address.
         let task = tokio::task::spawn_blocking(move || {
-            let gid = domain_state
+            let local_gid = domain_state
                 .port
                 .select_source_gid(target.gid.as_ref())
                 .ok_or(ForeignError::State)?;
-            let attributes = address_attributes(&target, &domain_state.port, gid);
+            let attributes = address_attributes(&target, &domain_state.port, local_gid);
             let attributes =
                 attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
             let address_handle = AddressHandle::create(&domain_state.protection_domain, attributes)
@@ -227,18 +233,18 @@ impl ForeignDomain {
                 address: address_handle,
                 dc_target: target,
             };
-            let lease = domain_state.initiator_pool.lease(
+            let initiator_lease = domain_state.initiator_pool.lease(
                 || domain_state.create_initiator(),
                 &domain_state.port,
                 destination,
                 permit,
             )?;
-            let link_id = lease.initiator.number;
+            let link_id = initiator_lease.initiator.number;
             Ok(domain_state.add_link(
                 link_id,
-                Transport::Dc(lease),
+                Transport::Dc(initiator_lease),
                 domain_state.protection_domain.clone(),
-                gid,
+                local_gid,
             ))
         });
         task.await.map_err(|_| ForeignError::State)?
@@ -259,13 +265,13 @@ impl fmt::Debug for ForeignDomain {
 /// Returns the device and port that have the configured address. If no address is configured,
 /// returns the first device with an active port.
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
-    let qos = (config.tunables.traffic_class, config.tunables.service_level);
+    let traffic_class_and_sl = (config.tunables.traffic_class, config.tunables.service_level);
     // Holding this list keeps the devices open, so that the context from `device_port_for` stays
     // valid.
     let devices = OpenDevice::open_all()?;
     let Some(address) = config.address else {
         for device in devices {
-            if let Some(port) = Port::first_active(*device, qos)? {
+            if let Some(port) = Port::first_active(*device, traffic_class_and_sl)? {
                 return Ok((device, port));
             }
         }
@@ -283,7 +289,7 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
         .into_iter()
         .find(|candidate| **candidate == context)
         .ok_or_else(|| not_found_error(""))?;
-    let port = Port::query_if_active(*device, port_number, Some(address), qos)?;
+    let port = Port::query_if_active(*device, port_number, Some(address), traffic_class_and_sl)?;
     Ok((
         device,
         port.ok_or_else(|| not_found_error(": its port is down"))?,
@@ -314,16 +320,18 @@ impl ForeignDomainState {
         link_id: usize,
         transport: Transport,
         protection_domain: Arc<ProtectionDomain>,
-        gid: Gid,
+        local_gid: Gid,
     ) -> ForeignPair {
         let link = Arc::new(Link::new(
             link_id,
             self.clone(),
             transport,
             protection_domain,
-            gid,
+            local_gid,
         ));
-        self.links.write().insert(link_id, Arc::downgrade(&link));
+        self.links_by_id
+            .write()
+            .insert(link_id, Arc::downgrade(&link));
         ForeignPair(Arc::new(LinkOwner(link)))
     }
 
@@ -352,7 +360,7 @@ impl ForeignDomainState {
     }
 
     fn remove_link(&self, link_id: usize) {
-        self.links.write().remove(&link_id);
+        self.links_by_id.write().remove(&link_id);
     }
 }
 
@@ -380,7 +388,7 @@ async fn dispatch_completion_events(
             return;
         };
         let link = domain_state
-            .links
+            .links_by_id
             .read()
             .get(&link_id)
             .and_then(Weak::upgrade);
@@ -430,7 +438,7 @@ impl ForeignPair {
         &self,
         buffer: Buffer,
         bytes: usize,
-        remote: RemoteAddress,
+        remote_address: RemoteAddress,
     ) -> Result<ForeignCompletion<Buffer>, OperationError> {
         let (result_tx, result_rx) = tokio::sync::oneshot::channel();
         self.link()
@@ -438,13 +446,13 @@ impl ForeignPair {
                 OperationMemory::Buffer(buffer),
                 ResultSender::Buffer(result_tx),
                 bytes,
-                remote,
+                remote_address,
                 None,
             )
             .await?;
         Ok(ForeignCompletion {
             result_rx,
-            pair: self.clone(),
+            queue_pair: self.clone(),
         })
     }
 
@@ -452,7 +460,7 @@ impl ForeignPair {
     pub async fn post_write(
         &self,
         source: Frozen,
-        remote: RemoteAddress,
+        remote_address: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<ForeignCompletion<()>, OperationError> {
         let (result_tx, result_rx) = tokio::sync::oneshot::channel();
@@ -460,15 +468,15 @@ impl ForeignPair {
         self.link()
             .post(
                 OperationMemory::Frozen(source),
-                ResultSender::Unit(result_tx),
+                ResultSender::WithoutBuffer(result_tx),
                 bytes,
-                remote,
+                remote_address,
                 immediate,
             )
             .await?;
         Ok(ForeignCompletion {
             result_rx,
-            pair: self.clone(),
+            queue_pair: self.clone(),
         })
     }
 
@@ -485,43 +493,43 @@ impl ForeignPair {
     /// Lets the peer write to `memory` until the returned `ExposedMemory` is revoked or dropped.
     /// The queue pair must allow remote writes.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
-        let (offset, bytes) = (memory.pool_offset(), memory.len());
+        let (pool_offset, bytes) = (memory.pool_offset(), memory.len());
         if memory.is_externally_owned() || !self.link().pool().owns_buffer(&memory) {
             return Err(ForeignError::OtherDomain);
         }
-        self.expose(memory, offset, bytes, Access::RemoteWrite)
+        self.expose(memory, pool_offset, bytes, Access::RemoteWrite)
     }
 
     /// Lets the peer read `memory` until the returned `ExposedMemory` is revoked or dropped. The
     /// queue pair must have been created with `PeerAccess::ReadWrite`.
     pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
-        let (offset, bytes) = (memory.pool_offset(), memory.len());
+        let (pool_offset, bytes) = (memory.pool_offset(), memory.len());
         if memory.is_externally_owned() || !self.link().pool().owns_frozen(&memory) {
             return Err(ForeignError::OtherDomain);
         }
-        self.expose(memory, offset, bytes, Access::RemoteRead)
+        self.expose(memory, pool_offset, bytes, Access::RemoteRead)
     }
 
     fn expose<M>(
         &self,
         memory: M,
-        offset: usize,
+        pool_offset: usize,
         bytes: usize,
         access: Access,
     ) -> Result<ExposedMemory<M>, ForeignError> {
         let region = self
             .link()
-            .register(offset, bytes, access)
+            .register(pool_offset, bytes, access)
             .map_err(ForeignError::Device)?;
         let remote_address = RemoteAddress {
-            address: ADDRESS_BASE + offset as u64,
+            address: ADDRESS_BASE + pool_offset as u64,
             key: region.remote_key(),
         };
         Ok(ExposedMemory {
             region: Some(region),
             memory: Some(memory),
             remote_address,
-            pair: self.clone(),
+            queue_pair: self.clone(),
         })
     }
 
@@ -549,7 +557,7 @@ pub struct ExposedMemory<M> {
     region: Option<MemoryRegion>,
     memory: Option<M>,
     remote_address: RemoteAddress,
-    pair: ForeignPair,
+    queue_pair: ForeignPair,
 }
 
 impl<M> ExposedMemory<M> {
@@ -577,7 +585,7 @@ impl<M> ExposedMemory<M> {
             return true;
         };
         tracing::warn!(%error, "failed to deregister memory exposed to an RDMA client; closing the client's queue pair and retrying");
-        self.pair.close();
+        self.queue_pair.close();
         match region.deregister() {
             Ok(()) => true,
             Err((region, error)) => {
@@ -604,7 +612,7 @@ impl<M> fmt::Debug for ExposedMemory<M> {
 /// The pending result of a posted operation. Dropping it does not cancel the operation.
 pub struct ForeignCompletion<T> {
     result_rx: tokio::sync::oneshot::Receiver<Result<T, OperationError>>,
-    pair: ForeignPair,
+    queue_pair: ForeignPair,
 }
 
 impl<T> ForeignCompletion<T> {
@@ -615,10 +623,10 @@ impl<T> ForeignCompletion<T> {
         if self.result_rx.is_terminated() {
             return Err(OperationError::Flushed);
         }
-        let link = self.pair.link();
+        let link = self.queue_pair.link();
         let operation_timeout = link.operation_timeout();
         match timeout(operation_timeout, &mut self.result_rx).await {
-            Ok(outcome) => outcome.unwrap_or(Err(OperationError::Flushed)),
+            Ok(received_result) => received_result.unwrap_or(Err(OperationError::Flushed)),
             Err(_) => {
                 link.close_with_error(None, OperationError::RetryExceeded);
                 Err(OperationError::RetryExceeded)
@@ -629,6 +637,6 @@ impl<T> ForeignCompletion<T> {
 
 impl<T> fmt::Debug for ForeignCompletion<T> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "ForeignCompletion({:?})", self.pair)
+        write!(out, "ForeignCompletion({:?})", self.queue_pair)
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct Port {
     /// The active MTU, as the verbs enum value rather than in bytes.
     pub(super) mtu: ibv_mtu::Type,
     /// Traffic class and service level of outgoing packets.
-    pub(super) qos: (u8, u8),
+    pub(super) traffic_class_and_sl: (u8, u8),
     gids: Vec<Gid>,
     /// The source GID to use, unless the peer's address family requires another.
     preferred_gid: Option<[u8; 16]>,
@@ -47,9 +47,14 @@ pub(super) struct Gid {
 
 impl Port {
     /// Returns the device's first active port.
-    pub(super) fn first_active(context: Context, qos: (u8, u8)) -> io::Result<Option<Self>> {
-        for port_number in 1..=context.attributes()?.phys_port_cnt {
-            if let Some(port) = Self::query_if_active(context, port_number, None, qos)? {
+    pub(super) fn first_active(
+        context: Context,
+        traffic_class_and_sl: (u8, u8),
+    ) -> io::Result<Option<Self>> {
+        for port_number in 1..=context.query_attributes()?.phys_port_cnt {
+            if let Some(port) =
+                Self::query_if_active(context, port_number, None, traffic_class_and_sl)?
+            {
                 return Ok(Some(port));
             }
         }
@@ -62,7 +67,7 @@ impl Port {
         context: Context,
         port_number: u8,
         address: Option<IpAddr>,
-        qos: (u8, u8),
+        traffic_class_and_sl: (u8, u8),
     ) -> io::Result<Option<Self>> {
         let attributes = query_port(context, port_number)?;
         let gids = read_gid_table(context, port_number, attributes.gid_tbl_len);
@@ -80,21 +85,21 @@ impl Port {
             lid,
             is_ethernet,
             mtu,
-            qos,
+            traffic_class_and_sl,
             gids,
             preferred_gid,
         }))
     }
 
     #[cfg(test)]
-    pub(super) fn for_tests(is_ethernet: bool, qos: (u8, u8)) -> Self {
+    pub(super) fn for_tests(is_ethernet: bool, traffic_class_and_sl: (u8, u8)) -> Self {
         let (mtu, gids) = (ibv_mtu::IBV_MTU_1024, Vec::new());
         Self {
             number: 1,
             lid: 0,
             is_ethernet,
             mtu,
-            qos,
+            traffic_class_and_sl,
             gids,
             preferred_gid: None,
         }
@@ -122,20 +127,20 @@ fn choose_gid(
             AddressFamily::from_gid(reference_gid),
             AddressFamily::from_gid(reference_gid) != AddressFamily::LinkLocal,
         );
-        let exact_match = find_first(&|reference_gid| {
-            AddressFamily::from_gid(&reference_gid.bytes) == family
-                && reference_gid.is_roce_v2 == prefer_roce_v2
+        let same_version_gid = find_first(&|candidate| {
+            AddressFamily::from_gid(&candidate.bytes) == family
+                && candidate.is_roce_v2 == prefer_roce_v2
         });
-        exact_match.or_else(|| {
-            find_first(&|reference_gid| AddressFamily::from_gid(&reference_gid.bytes) == family)
+        same_version_gid.or_else(|| {
+            find_first(&|candidate| AddressFamily::from_gid(&candidate.bytes) == family)
         })
     };
     let default_gid = || {
-        let preferred_gid = preferred_gid.and_then(|preferred_gid| {
-            let exact_match = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_roce_v2);
-            exact_match.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
+        let preferred_entry = preferred_gid.and_then(|preferred_gid| {
+            let roce_v2_entry = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_roce_v2);
+            roce_v2_entry.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
         });
-        preferred_gid.or_else(|| find_in_same_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
+        preferred_entry.or_else(|| find_in_same_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
     let selected_gid = match peer_gid.map(AddressFamily::from_gid) {
         None => default_gid(),
@@ -245,10 +250,12 @@ mod tests {
             gid_entry(4, "10.0.0.2", true),
             gid_entry(5, "2001:db8::1", true),
         ];
-        let chosen_index = |preferred_gid: Option<&str>, peer_address: Option<&str>| {
+        let chosen_index = |preferred_address: Option<&str>, peer_address: Option<&str>| {
             let parse_gid = |text: &str| address_to_gid(text.parse().unwrap());
-            let (preferred_gid, peer_gid) =
-                (preferred_gid.map(parse_gid), peer_address.map(parse_gid));
+            let (preferred_gid, peer_gid) = (
+                preferred_address.map(parse_gid),
+                peer_address.map(parse_gid),
+            );
             choose_gid(&gids, preferred_gid.as_ref(), peer_gid.as_ref())
                 .unwrap()
                 .index

@@ -119,7 +119,7 @@ impl ManualQueuePair {
         attributes.ah_attr.is_global = 1;
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.dlid = peer.lid;
-        (attributes.ah_attr.grh.traffic_class, attributes.ah_attr.sl) = port.qos;
+        (attributes.ah_attr.grh.traffic_class, attributes.ah_attr.sl) = port.traffic_class_and_sl;
         attributes.ah_attr.grh.dgid = ibv_gid {
             raw: if peer.gid == [0; 16] {
                 local_gid.bytes

@@ -33,7 +33,7 @@ impl Transport {
     }
 
     /// Returns whether the transport is usable without `connect`.
-    pub(super) fn is_connected(&self) -> bool {
+    pub(super) fn starts_connected(&self) -> bool {
         matches!(self, Self::Dc(_))
     }
 
@@ -80,7 +80,7 @@ impl Transport {
                 lease.initiator.queue_pair.set_idle();
                 true
             }
-            Self::Dc(lease) => lease.initiator.queue_pair.reset(),
+            Self::Dc(lease) => lease.initiator.queue_pair.reset_or_destroy(),
         }
     }
 }

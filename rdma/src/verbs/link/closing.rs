@@ -70,7 +70,7 @@ impl Drop for ClosingWindow {
 
 impl DevicePermission for GrantResources {
     fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
-        let (link, key) = (
+        let (link, rkey) = (
             self.link.upgrade(),
             self.binding.as_ref().map(|binding| binding.key),
         );
@@ -83,15 +83,15 @@ impl DevicePermission for GrantResources {
         let closing_window = ClosingWindow {
             grant: Some(*self),
             on_revoked: Some(on_revoked),
-            key: key.unwrap_or(0),
+            key: rkey.unwrap_or(0),
         };
-        let Some(link) = link.filter(|_| key.is_some()) else {
+        let Some(link) = link.filter(|_| rkey.is_some()) else {
             return drop(closing_window);
         };
         // Busy-wait for the invalidation only if no READ, WRITE or SEND is in flight, because
         // waiting behind one can take a long time. Otherwise the task that polls completions
         // finishes the revocation.
-        if link.post_invalidation(closing_window).is_none()
+        if link.try_queue_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_request_count == 0
         {
             link.spin_until(

@@ -13,7 +13,7 @@
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
 use crate::engine::receive_queue::Received;
-use crate::verbs::device::RECEIVE_SLOTS;
+use crate::verbs::device::RECEIVE_SLOT_COUNT;
 use crate::verbs::message::{Bye, Header, Kind, SLOT_BYTES};
 use crate::verbs::queue_pair::LocalBuffer;
 use crate::{ConnectionError, OperationError};
@@ -31,11 +31,12 @@ pub(in crate::verbs) const DATA_RECEIVE_COUNT: u32 = 64;
 /// Up to `DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD` credit returns can be in flight.
 const CREDIT_RETURN_THRESHOLD: u32 = 16;
 const _: () = assert!(
-    DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVE_COUNT
+    DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD + 1
+        < RECEIVE_SLOT_COUNT as u32 - DATA_RECEIVE_COUNT
 );
 
 enum ParsedReceive {
-    Fragment,
+    NonFinalFragment,
     Complete(Received),
     Bye(Bye),
     CreditsOnly,
@@ -53,7 +54,7 @@ impl VerbsLink {
     /// Posts all receives. Called before the connection is established.
     pub(in crate::verbs) fn post_receives(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        for slot_index in 0..RECEIVE_SLOTS {
+        for slot_index in 0..RECEIVE_SLOT_COUNT {
             self.post_receive(&mut state, slot_index)?;
         }
         Ok(())
@@ -99,7 +100,9 @@ impl VerbsLink {
                 self.pair.receive_queue.push(received);
             }
             ParsedReceive::Bye(bye) => self.on_peer_bye(bye),
-            ParsedReceive::Complete(_) | ParsedReceive::Fragment | ParsedReceive::CreditsOnly => {}
+            ParsedReceive::Complete(_)
+            | ParsedReceive::NonFinalFragment
+            | ParsedReceive::CreditsOnly => {}
         }
         if may_owe_credits {
             self.return_credits_if_due();
@@ -134,7 +137,7 @@ impl VerbsLink {
                 .received_data(slot_index, completion.byte_len as usize)
         };
         let (header, payload) = Header::decode(bytes)?;
-        let received_credits = u32::from(header.credits);
+        let received_credits = u32::from(header.returned_credits);
         state.send_credits += received_credits;
         if state.send_credits > u32::from(u16::MAX) {
             return None;
@@ -142,20 +145,20 @@ impl VerbsLink {
         let parsed_receive = match header.kind {
             Kind::Credits => ParsedReceive::CreditsOnly,
             Kind::Bye(bye) => ParsedReceive::Bye(bye),
-            Kind::Fragment { is_last: last } => {
+            Kind::Fragment { is_last } => {
                 charge_peer_credit(state)?;
                 if state.partial_message.len() + payload.len() > self.pair.message_bytes_max() {
                     return None;
                 }
-                if last && state.partial_message.is_empty() {
+                if is_last && state.partial_message.is_empty() {
                     ParsedReceive::Complete(Received::Message(Bytes::copy_from_slice(payload)))
                 } else {
                     state.partial_message.extend_from_slice(payload);
-                    match last {
+                    match is_last {
                         true => ParsedReceive::Complete(Received::Message(
                             std::mem::take(&mut state.partial_message).into(),
                         )),
-                        false => ParsedReceive::Fragment,
+                        false => ParsedReceive::NonFinalFragment,
                     }
                 }
             }
@@ -179,7 +182,7 @@ impl VerbsLink {
 
     /// Returns whether enough credits are owed to justify a credit return, but none is queued yet.
     /// This happens while the receive queue is full.
-    pub(super) fn owes_credits(&self) -> bool {
+    pub(super) fn is_credit_return_overdue(&self) -> bool {
         let state = self.state.lock();
         state.owed_credits >= CREDIT_RETURN_THRESHOLD && !state.is_credit_return_queued
     }
@@ -187,10 +190,12 @@ impl VerbsLink {
     fn on_peer_bye(&self, bye: Bye) {
         match bye {
             Bye::Closed => self.fail(ConnectionError::PeerClosed, OperationError::Flushed),
-            Bye::SenderError(error) => {
+            Bye::SenderOperationFailed(error) => {
                 self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
             }
-            Bye::ReceiverError(error) => self.fail(ConnectionError::Operation(error), error),
+            Bye::RecipientOperationRejected(error) => {
+                self.fail(ConnectionError::Operation(error), error);
+            }
         }
     }
 
@@ -207,10 +212,14 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Handles a failed work request on the send queue. `is_data_request` is true if the request
+    /// Handles a failed work request on the send queue. `has_operation_failed` is true if the request
     /// belongs to one of the application's operations, which is then the oldest outstanding one. It
     /// is false for a control request, such as a window bind or a credit return.
-    pub(super) fn on_send_failed(&self, completion_status: status::Type, is_data_request: bool) {
+    pub(super) fn on_send_failed(
+        &self,
+        completion_status: status::Type,
+        has_operation_failed: bool,
+    ) {
         let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {
                 self.on_flushed();
@@ -233,7 +242,7 @@ impl VerbsLink {
         };
         self.fail(
             reason,
-            if is_data_request {
+            if has_operation_failed {
                 error
             } else {
                 OperationError::Flushed

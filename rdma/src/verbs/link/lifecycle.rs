@@ -28,7 +28,7 @@ use tokio::time::{sleep_until, timeout};
 /// Timeout for sending the `Bye` and the requests posted before it.
 const BYE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long teardown waits for the device to flush the queue pair's outstanding requests.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// During teardown, the completion queue is polled at this interval if no notification arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -41,16 +41,17 @@ impl VerbsLink {
     /// Puts the connection in the error state; later calls do nothing. Notifies the peer if
     /// possible, and leaves the teardown to the connection's task.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
-        let Some(failed_operations) = self.pair.fail(reason, oldest_operation_error) else {
+        let Some(failed_operations) = self.pair.enter_error_state(reason, oldest_operation_error)
+        else {
             return;
         };
         let bye = match reason {
             ConnectionError::Closed => Some(Bye::Closed),
             ConnectionError::Operation(error @ OperationError::ReceiverNotReady) => {
-                Some(Bye::SenderError(error))
+                Some(Bye::SenderOperationFailed(error))
             }
             ConnectionError::Rejected(error @ OperationError::RemoteOperation) => {
-                Some(Bye::ReceiverError(error))
+                Some(Bye::RecipientOperationRejected(error))
             }
             // No `Bye` can be delivered: the device queue pair is in the error state, or the peer
             // is no longer receiving.
@@ -122,9 +123,9 @@ impl VerbsLink {
         self.fail(ConnectionError::Operation(error), error);
     }
 
-    fn destroy(&self) {
+    fn release_device_resources(&self) {
         self.device_qp.move_to_error_state();
-        self.pair.grants.revoke_all_on_device();
+        self.pair.grants.invalidate_all_device_keys();
         let windows_to_deallocate = self.state.lock().take_windows_to_deallocate();
         drop(windows_to_deallocate);
         self.device_qp.destroy();
@@ -161,9 +162,9 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
         // during the scan and expires before the provisional time, `schedule_grant_expiry` wakes
         // this task again.
         *link.next_wakeup_at.lock() = next_probe_at;
-        let next_grant_expiry = link.pair.grants.revoke_expired_on_device();
+        let next_grant_expiry = link.pair.grants.invalidate_expired_device_keys();
         link.check_credit_timeout();
-        if link.owes_credits() && link.pair.receive_queue.has_space() {
+        if link.is_credit_return_overdue() && link.pair.receive_queue.has_space() {
             link.queue_credit_return();
         }
         let wakeup_at = [next_grant_expiry, link.credit_wait_deadline()]
@@ -181,7 +182,7 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
             },
             () = link.task_notify.notified() => {}
             () = sleep_until(wakeup_at.into()) => {}
-            () = link.pair.receive_queue.wait_for_space_or_close(), if link.owes_credits() => {}
+            () = link.pair.receive_queue.wait_for_space_or_close(), if link.is_credit_return_overdue() => {}
         }
     }
     tear_down(&link).await;
@@ -197,14 +198,14 @@ async fn tear_down(link: &Arc<VerbsLink>) {
     .await;
     link.state.lock().phase = Phase::Closed;
     let _ = timeout(
-        DRAIN_TIMEOUT.scaled(),
+        FLUSH_TIMEOUT.scaled(),
         poll_until(link, || !link.state.lock().is_posting),
     )
     .await;
     link.cm_endpoint.disconnect();
     link.device_qp.move_to_error_state();
     if timeout(
-        DRAIN_TIMEOUT.scaled(),
+        FLUSH_TIMEOUT.scaled(),
         poll_until(link, || link.state.lock().is_drained()),
     )
     .await
@@ -215,7 +216,7 @@ async fn tear_down(link: &Arc<VerbsLink>) {
             "timed out waiting for the RDMA device to flush a queue pair; destroying it anyway"
         );
     }
-    link.destroy();
+    link.release_device_resources();
     link.shutdown.set();
 }
 
@@ -237,7 +238,7 @@ impl Drop for VerbsLink {
         // The connection's task may not have done the teardown: the runtime may have shut down
         // first, or the connection may never have been established.
         self.pair
-            .fail(ConnectionError::Closed, OperationError::Flushed)
+            .enter_error_state(ConnectionError::Closed, OperationError::Flushed)
             .into_iter()
             .for_each(|failed_operations| {
                 self.state
@@ -245,7 +246,7 @@ impl Drop for VerbsLink {
                     .failed_operations
                     .extend(failed_operations);
             });
-        self.destroy();
+        self.release_device_resources();
         self.shutdown.set();
     }
 }

@@ -68,7 +68,7 @@ impl VerbsLink {
     }
 
     fn post_chain(&self, chain: &[WorkRequest]) {
-        let Err(posted_count) = self.device_qp.post(chain) else {
+        let Err(posted_count) = self.device_qp.post_requests(chain) else {
             return;
         };
         {
@@ -78,8 +78,8 @@ impl VerbsLink {
             for _ in posted_count..chain.len() {
                 if let Some(posted_request) = state.posted_requests.pop_back() {
                     // The request was not executed. If it was to invalidate a memory window,
-                    // `retire` adds that window to `windows_to_deallocate` for connection teardown.
-                    drop(state.retire(posted_request, false));
+                    // `release_request_resources` adds that window to `windows_to_deallocate` for connection teardown.
+                    drop(state.release_request_resources(posted_request, false));
                 }
             }
         }
@@ -95,11 +95,11 @@ impl VerbsLink {
             && let Some(control_request) = state.control_queue.pop_front()
         {
             let (posted_kind, work_kind) = match control_request {
-                ControlRequest::Bind(binding) => (
+                ControlRequest::BindWindow(binding) => (
                     PostedRequestKind::Bind(binding.clone()),
                     WorkRequestKind::Bind(binding),
                 ),
-                ControlRequest::Unbind(window) => {
+                ControlRequest::InvalidateWindow(window) => {
                     let work_kind = WorkRequestKind::Invalidate { key: window.key };
                     (PostedRequestKind::Unbind(window), work_kind)
                 }
@@ -113,12 +113,12 @@ impl VerbsLink {
                             self.task_notify.notify_one();
                             continue;
                         }
-                        credits => (
+                        returned_credits => (
                             PostedRequestKind::ReturnCredits,
                             prepare_inline_send(
                                 Header {
                                     kind: Kind::Credits,
-                                    credits,
+                                    returned_credits,
                                 },
                                 &[],
                             ),
@@ -126,7 +126,7 @@ impl VerbsLink {
                     }
                 }
                 ControlRequest::Probe => {
-                    let empty_buffer = LocalBuffer {
+                    let empty_local_buffer = LocalBuffer {
                         address: 0,
                         bytes: 0,
                         key: 0,
@@ -134,7 +134,7 @@ impl VerbsLink {
                     (
                         PostedRequestKind::Probe,
                         WorkRequestKind::Write {
-                            local: empty_buffer,
+                            local: empty_local_buffer,
                             address: 0,
                             key: 0,
                             immediate: None,
@@ -146,7 +146,7 @@ impl VerbsLink {
                     prepare_inline_send(
                         Header {
                             kind: Kind::Bye(bye),
-                            credits: 0,
+                            returned_credits: 0,
                         },
                         &[],
                     ),
@@ -188,7 +188,7 @@ impl VerbsLink {
         let needs_credit = match &queued_request.data {
             DataRequest::Write { immediate, .. } => immediate.is_some(),
             DataRequest::Read { .. } => false,
-            DataRequest::Fragment { .. } => true,
+            DataRequest::SendFragment { .. } => true,
         };
         if needs_credit && state.send_credits == 0 {
             if state.credit_wait_started_at.is_none() {
@@ -219,23 +219,23 @@ impl VerbsLink {
                     key: remote.key as u32,
                 },
             ),
-            DataRequest::Fragment { bytes, is_last } => {
+            DataRequest::SendFragment { bytes, is_last } => {
                 let is_inline = HEADER_BYTES + bytes.len() <= INLINE_SEND_BYTES_MAX;
-                let slot = if is_inline {
+                let send_slot = if is_inline {
                     None
                 } else {
                     state.free_send_slots.pop()
                 };
-                if slot.is_none() && !is_inline {
+                if send_slot.is_none() && !is_inline {
                     return Err(queued_request);
                 }
                 let header = Header {
                     kind: Kind::Fragment { is_last: *is_last },
-                    credits: self.take_owed_credits(state),
+                    returned_credits: self.take_owed_credits(state),
                 };
                 (
-                    slot,
-                    slot.map_or_else(
+                    send_slot,
+                    send_slot.map_or_else(
                         || prepare_inline_send(header, bytes),
                         |slot| self.prepare_send_from_slot(slot, header, bytes),
                     ),
@@ -244,11 +244,11 @@ impl VerbsLink {
         };
         state.send_credits -= u32::from(needs_credit);
         let operation_sequence = queued_request.operation_sequence;
-        let is_last = match &queued_request.data {
-            DataRequest::Fragment { is_last, .. } => *is_last,
+        let is_last_of_operation = match &queued_request.data {
+            DataRequest::SendFragment { is_last, .. } => *is_last,
             DataRequest::Write { .. } | DataRequest::Read { .. } => true,
         };
-        let completes_through_sequence = if is_last {
+        let completes_through_sequence = if is_last_of_operation {
             operation_sequence
         } else {
             operation_sequence - 1
@@ -277,9 +277,10 @@ impl VerbsLink {
             usize::from(matches!(posted_request.kind, PostedRequestKind::Data));
         let signalled = posted_request.signalled;
         state.posted_requests.push_back(posted_request);
-        let id = u64::from(self.number) << 32 | u64::from(request_number as u32 & !RECEIVE_FLAG);
+        let work_request_id =
+            u64::from(self.number) << 32 | u64::from(request_number as u32 & !RECEIVE_FLAG);
         chain.push(WorkRequest {
-            id,
+            id: work_request_id,
             signalled,
             kind: work_kind,
         });

@@ -11,7 +11,7 @@ use super::closing::ClosingWindow;
 use crate::Remote;
 use crate::engine::send_queue::Operation;
 use crate::verbs::binding::WindowBinding;
-use crate::verbs::device::{RECEIVE_SLOTS, SEND_SLOTS};
+use crate::verbs::device::{RECEIVE_SLOT_COUNT, SEND_SLOT_COUNT};
 use crate::verbs::message::Bye;
 use crate::verbs::queue_pair::LocalBuffer;
 use bytes::Bytes;
@@ -86,15 +86,15 @@ pub(super) enum DataRequest {
         local: LocalBuffer,
         remote: Remote,
     },
-    Fragment {
+    SendFragment {
         bytes: Bytes,
         is_last: bool,
     },
 }
 
 pub(super) enum ControlRequest {
-    Bind(Arc<WindowBinding>),
-    Unbind(ClosingWindow),
+    BindWindow(Arc<WindowBinding>),
+    InvalidateWindow(ClosingWindow),
     ReturnCredits,
     Probe,
     Bye(Bye),
@@ -131,7 +131,7 @@ impl State {
             oldest_posted_request_number: 0,
             posted_data_request_count: 0,
             is_posting: false,
-            free_send_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
+            free_send_slots: (RECEIVE_SLOT_COUNT..RECEIVE_SLOT_COUNT + SEND_SLOT_COUNT).collect(),
             send_credits: initial_credits,
             owed_credits: 0,
             is_credit_return_queued: false,
@@ -167,7 +167,7 @@ impl State {
     /// Call this once a work request has left the device. If the request invalidated a memory
     /// window, returns that window. The caller must then call `finish` on it, without holding the
     /// state lock.
-    pub(super) fn retire(
+    pub(super) fn release_request_resources(
         &mut self,
         posted_request: PostedRequest,
         was_executed: bool,
@@ -190,10 +190,10 @@ impl State {
         let queued_windows = std::mem::take(&mut self.control_queue)
             .into_iter()
             .filter_map(|request| match request {
-                ControlRequest::Unbind(window) => Some(window),
+                ControlRequest::InvalidateWindow(window) => Some(window),
                 // The bind request was never posted. Mark it as completed, to unblock any thread
                 // that waits for it.
-                ControlRequest::Bind(binding) => {
+                ControlRequest::BindWindow(binding) => {
                     binding.mark_completed();
                     None
                 }
@@ -209,7 +209,7 @@ impl State {
 }
 
 impl Phase {
-    pub(super) fn max_of(self, other: Self) -> Self {
+    pub(super) fn later_of(self, other: Self) -> Self {
         if self < other { other } else { self }
     }
 }

@@ -26,7 +26,7 @@ use super::VerbsLink;
 use super::closing::{ClosingWindow, GrantResources};
 use super::state::{ControlRequest, Phase};
 use crate::GrantError;
-use crate::engine::grants::{ADDRESS_BASE, AccessRight, GrantKey};
+use crate::engine::grants::{ADDRESS_BASE, AccessRight, GrantKeySource};
 use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::device::GrantMethod;
@@ -68,27 +68,27 @@ impl VerbsLink {
         )
     }
 
-    /// Grants the peer read or write access to exactly `bytes` bytes at `address`. The range lies
+    /// Grants the peer read or write access to exactly `length_bytes` bytes at `address`. The range lies
     /// in `adopted_memory`, which is externally owned. If that is `None`, it lies in the buffer
     /// pool.
     pub(crate) fn open_window(
         &self,
         address: u64,
-        bytes: u32,
-        right: AccessRight,
+        length_bytes: u32,
+        access_right: AccessRight,
         adopted_memory: Option<Arc<AdoptedMemory>>,
-    ) -> Result<GrantKey, GrantError> {
+    ) -> Result<GrantKeySource, GrantError> {
         if self.pair.error().is_some() {
             return Err(GrantError::Disconnected);
         }
-        if bytes == 0 {
+        if length_bytes == 0 {
             // There is nothing to access, and the device would reject an empty window.
-            return Ok(GrantKey::Random);
+            return Ok(GrantKeySource::Random);
         }
-        if bytes > WINDOW_BYTES_MAX {
+        if length_bytes > WINDOW_BYTES_MAX {
             return Err(GrantError::NoResources);
         }
-        self.try_open_window(address, bytes, right, adopted_memory)
+        self.try_open_window(address, length_bytes, access_right, adopted_memory)
             .map_err(|error| {
                 tracing::warn!(%error, "failed to grant a peer access to memory on the RDMA device");
                 GrantError::NoResources
@@ -98,23 +98,23 @@ impl VerbsLink {
     fn try_open_window(
         &self,
         address: u64,
-        bytes: u32,
-        right: AccessRight,
+        length_bytes: u32,
+        access_right: AccessRight,
         adopted_memory: Option<Arc<AdoptedMemory>>,
-    ) -> io::Result<GrantKey> {
+    ) -> io::Result<GrantKeySource> {
         let device = &self.device;
-        let mut grant = GrantResources {
+        let mut grant_resources = GrantResources {
             link: self.downgrade(),
             binding: None,
             region: None,
             adopted_memory_registration: None,
             adopted_memory,
         };
-        let is_writable = grant
+        let is_writable = grant_resources
             .adopted_memory
             .as_ref()
             .is_none_or(|memory| memory.is_writable());
-        let is_dma_buf = grant
+        let is_dma_buf = grant_resources
             .adopted_memory
             .as_ref()
             .is_some_and(|memory| memory.dma_buf().is_some());
@@ -126,10 +126,10 @@ impl VerbsLink {
         } else {
             device.grant_method
         };
-        match (grant_method, &grant.adopted_memory) {
+        match (grant_method, &grant_resources.adopted_memory) {
             (GrantMethod::Window, None) => {}
             (GrantMethod::Window, Some(memory)) => {
-                grant.adopted_memory_registration =
+                grant_resources.adopted_memory_registration =
                     Some(device.get_or_register_adopted_memory(memory)?);
             }
             (GrantMethod::WindowOnRegion, _) => {
@@ -138,50 +138,63 @@ impl VerbsLink {
                 } else {
                     Access::LocalReadAndWindows
                 };
-                grant.region = Some(self.register_range(&grant, address, bytes, access)?);
+                grant_resources.region =
+                    Some(self.register_range(&grant_resources, address, length_bytes, access)?);
             }
             (GrantMethod::Region, _) => {
-                let access = match right {
+                let access = match access_right {
                     AccessRight::Read if is_writable => Access::RemoteRead,
                     AccessRight::Read => Access::RemoteReadOfReadOnlyMemory,
                     AccessRight::Write => Access::RemoteWrite,
                 };
-                let region = self.register_range(&grant, address, bytes, access)?;
+                let region =
+                    self.register_range(&grant_resources, address, length_bytes, access)?;
                 let remote_key = u64::from(region.remote_key());
-                grant.region = Some(region);
-                return Ok(GrantKey::Device(remote_key, Box::new(grant)));
+                grant_resources.region = Some(region);
+                return Ok(GrantKeySource::Device(
+                    remote_key,
+                    Box::new(grant_resources),
+                ));
             }
         }
         let free_window = self.take_free_window()?;
-        let shared_region = grant
+        let shared_region = grant_resources
             .adopted_memory_registration
             .as_ref()
             .map_or(&device.region, |registration| registration.region());
-        let backing_region = grant.region.as_ref().unwrap_or(shared_region);
-        let binding = WindowBinding::new(free_window, backing_region, (address, bytes), right);
+        let backing_region = grant_resources.region.as_ref().unwrap_or(shared_region);
+        let binding = WindowBinding::new(
+            free_window,
+            backing_region,
+            (address, length_bytes),
+            access_right,
+        );
         let remote_key = u64::from(binding.key);
-        grant.binding = Some(binding.clone());
-        self.post_window_bind(binding.clone());
+        grant_resources.binding = Some(binding.clone());
+        self.queue_window_bind(binding.clone());
         self.spin_until(|| binding.is_completed(), self.window_spin_timeout());
-        Ok(GrantKey::Device(remote_key, Box::new(grant)))
+        Ok(GrantKeySource::Device(
+            remote_key,
+            Box::new(grant_resources),
+        ))
     }
 
     /// Registers exactly this range with the device. The caller must store the returned region in
-    /// `grant`, so that the region is dropped before the memory that `grant` keeps alive.
+    /// `grant_resources`, so that the region is dropped before the memory that `grant_resources` keeps alive.
     fn register_range(
         &self,
-        grant: &GrantResources,
+        grant_resources: &GrantResources,
         address: u64,
-        bytes: u32,
+        length_bytes: u32,
         access: Access,
     ) -> io::Result<MemoryRegion> {
         let device = &self.device;
-        let (base, base_offset) = match &grant.adopted_memory {
+        let (base_pointer, base_offset) = match &grant_resources.adopted_memory {
             None => (device.pool.mapping().base_address(), 0),
             Some(memory) => (memory.start(), memory.offset()),
         };
         let offset = (address - ADDRESS_BASE) as usize - base_offset;
-        if let Some(dma_buf) = grant
+        if let Some(dma_buf) = grant_resources
             .adopted_memory
             .as_ref()
             .and_then(|memory| memory.dma_buf())
@@ -190,20 +203,20 @@ impl VerbsLink {
                 &device.protection_domain,
                 dma_buf,
                 offset,
-                bytes as usize,
+                length_bytes as usize,
                 address,
                 access,
             );
         }
-        let range_start = base.as_ptr().wrapping_add(offset);
+        let range_start = base_pointer.as_ptr().wrapping_add(offset);
         // SAFETY: the range lies in the pool's mapping, which `self.device` keeps alive, or in
-        // externally owned memory, which `grant` keeps alive. The region and its window are dropped
+        // externally owned memory, which `grant_resources` keeps alive. The region and its window are dropped
         // before that memory.
         unsafe {
             MemoryRegion::register(
                 &device.protection_domain,
                 range_start,
-                bytes as usize,
+                length_bytes as usize,
                 address,
                 access,
             )
@@ -218,11 +231,11 @@ impl VerbsLink {
         }
     }
 
-    /// Busy-waits until `condition` holds or `timeout` passes. Polls the completion queue directly,
+    /// Busy-waits until `is_done` holds or `timeout` passes. Polls the completion queue directly,
     /// so that progress does not depend on any runtime task.
-    pub(super) fn spin_until(&self, condition: impl Fn() -> bool, timeout: Duration) {
+    pub(super) fn spin_until(&self, is_done: impl Fn() -> bool, timeout: Duration) {
         let started_at = Instant::now();
-        while !condition() && started_at.elapsed() < timeout {
+        while !is_done() && started_at.elapsed() < timeout {
             self.cq_reservation.queue.poll_all();
             std::thread::yield_now();
         }
@@ -230,7 +243,10 @@ impl VerbsLink {
 
     /// Queues the invalidation of a window, and returns `None`. If the connection has ended,
     /// returns the window instead, because the device executes no more requests.
-    pub(super) fn post_invalidation(&self, closing_window: ClosingWindow) -> Option<ClosingWindow> {
+    pub(super) fn try_queue_invalidation(
+        &self,
+        closing_window: ClosingWindow,
+    ) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();
             if state.phase != Phase::Open {
@@ -238,7 +254,7 @@ impl VerbsLink {
             }
             state
                 .control_queue
-                .push_back(ControlRequest::Unbind(closing_window));
+                .push_back(ControlRequest::InvalidateWindow(closing_window));
         }
         self.post_queued();
         None

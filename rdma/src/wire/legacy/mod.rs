@@ -73,7 +73,7 @@ impl EphemeralKeyPair {
 }
 
 /// Returns this end's encryptor for outgoing records and its decryptor for incoming records.
-pub(crate) fn record_ciphers(
+pub(crate) fn derive_record_ciphers(
     secret: &SharedSecret,
     is_initiator: bool,
 ) -> Result<(Sealer, Opener), Unspecified> {
@@ -103,7 +103,7 @@ mod tests {
         let secret = SharedSecret(
             Salt::new(HKDF_SHA256, &documented_vector_bytes("session")).extract(&x25519_secret),
         );
-        let mut sealer = record_ciphers(&secret, true).unwrap().0;
+        let mut sealer = derive_record_ciphers(&secret, true).unwrap().0;
         let (mut first_record, mut second_record) = (Vec::new(), Vec::new());
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first_record);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second_record);

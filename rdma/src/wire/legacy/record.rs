@@ -21,7 +21,7 @@ use aws_lc_rs::aead::Aad;
 use std::io;
 use std::ops::Range;
 
-pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
+pub(crate) const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 4;
 const TAG_BYTES: usize = 16;
 /// Bytes that a record adds to its plain text.
@@ -38,19 +38,19 @@ impl Sealer {
     }
 
     /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
-    /// the input ends, or once at least `limit` input bytes are consumed. The limit is checked only
+    /// the input ends, or once at least `input_limit_bytes` input bytes are consumed. The limit is checked only
     /// between records. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
-        limit: usize,
+        input_limit_bytes: usize,
         out: &mut Vec<u8>,
     ) -> usize {
         let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
-        while consumed_bytes < limit {
+        while consumed_bytes < input_limit_bytes {
             let record_start = out.len();
             out.extend_from_slice(&[0; HEADER_BYTES]);
-            let mut remaining_capacity = PLAIN_BYTES_MAX;
+            let mut remaining_capacity = PLAINTEXT_BYTES_MAX;
             while remaining_capacity > 0 {
                 if part.is_empty() {
                     match parts.next() {
@@ -62,7 +62,7 @@ impl Sealer {
                 out.extend_from_slice(head);
                 (part, remaining_capacity) = (tail, remaining_capacity - head.len());
             }
-            let plaintext_len = PLAIN_BYTES_MAX - remaining_capacity;
+            let plaintext_len = PLAINTEXT_BYTES_MAX - remaining_capacity;
             if plaintext_len == 0 {
                 out.truncate(record_start);
                 break;
@@ -103,8 +103,8 @@ pub struct Opener {
 
 impl Opener {
     pub(crate) fn new(keys: RecordKeys) -> Self {
-        let buffer =
-            vec![0; RECEIVE_BUFFER_RECORDS * (PLAIN_BYTES_MAX + OVERHEAD_BYTES)].into_boxed_slice();
+        let buffer = vec![0; RECEIVE_BUFFER_RECORDS * (PLAINTEXT_BYTES_MAX + OVERHEAD_BYTES)]
+            .into_boxed_slice();
         Self {
             keys,
             buffer,
@@ -116,16 +116,16 @@ impl Opener {
     /// Returns the next decrypted bytes without consuming them, like `BufRead::fill_buf`. The slice
     /// is empty only at end of stream.
     ///
-    /// Calls `receive` to read ciphertext from the stream, and propagates its errors. After
+    /// Calls `read_ciphertext` to read ciphertext from the stream, and propagates its errors. After
     /// `WouldBlock`, the call can be retried.
     pub fn fill(
         &mut self,
-        mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        mut read_ciphertext: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<&[u8]> {
         while self.plaintext_range.is_empty() && !self.decrypt_next_record()? {
             self.buffer.copy_within(self.ciphertext_range.clone(), 0);
             self.ciphertext_range = 0..self.ciphertext_range.len();
-            match receive(&mut self.buffer[self.ciphertext_range.end..])? {
+            match read_ciphertext(&mut self.buffer[self.ciphertext_range.end..])? {
                 0 if self.ciphertext_range.is_empty() => return Ok(&[]),
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 received_len => self.ciphertext_range.end += received_len,
@@ -134,10 +134,10 @@ impl Opener {
         Ok(&self.buffer[self.plaintext_range.clone()])
     }
 
-    /// Consumes the first `bytes` bytes of the slice that [`Opener::fill`] returned.
-    pub fn consume(&mut self, bytes: usize) {
+    /// Consumes the first `byte_count` bytes of the slice that [`Opener::fill`] returned.
+    pub fn consume(&mut self, byte_count: usize) {
         self.plaintext_range.start =
-            (self.plaintext_range.start + bytes).min(self.plaintext_range.end);
+            (self.plaintext_range.start + byte_count).min(self.plaintext_range.end);
     }
 
     /// Decrypts the next record. Returns false if it has not been fully received.
@@ -147,14 +147,14 @@ impl Opener {
             return Ok(false);
         };
         let plaintext_len = u32::from_le_bytes(*header) as usize;
-        if !(1..=PLAIN_BYTES_MAX).contains(&plaintext_len) {
+        if !(1..=PLAINTEXT_BYTES_MAX).contains(&plaintext_len) {
             return Err(authentication_error());
         }
-        let Some(record) = rest.get_mut(..plaintext_len + TAG_BYTES) else {
+        let Some(ciphertext_and_tag) = rest.get_mut(..plaintext_len + TAG_BYTES) else {
             return Ok(false);
         };
         let (key, nonce) = self.keys.next_key_and_nonce();
-        key.open_in_place(nonce, Aad::from(*header), record)
+        key.open_in_place(nonce, Aad::from(*header), ciphertext_and_tag)
             .map_err(|_| authentication_error())?;
         let plaintext_start = self.ciphertext_range.start + HEADER_BYTES;
         self.plaintext_range = plaintext_start..plaintext_start + plaintext_len;
@@ -223,7 +223,7 @@ mod tests {
                     Some(&part[skipped_bytes..])
                 });
                 let consumed = sealer.seal(rest, limit, &mut stream);
-                prop_assert!(consumed > 0 && consumed < limit + PLAIN_BYTES_MAX);
+                prop_assert!(consumed > 0 && consumed < limit + PLAINTEXT_BYTES_MAX);
                 total_consumed += consumed;
             }
             prop_assert_eq!(decrypt_stream(&mut opener, &stream, max_read_bytes).unwrap(), plaintext);
@@ -246,8 +246,8 @@ mod tests {
             sealer.seal([&[record_number as u8; 100][..]], usize::MAX, &mut record);
             record
         });
-        let decrypt_in_order = |order: &[usize]| {
-            let stream: Vec<u8> = order
+        let decrypt_in_order = |record_numbers: &[usize]| {
+            let stream: Vec<u8> = record_numbers
                 .iter()
                 .flat_map(|record_number| records[*record_number].clone())
                 .collect();

@@ -12,7 +12,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::Deserialize;
-use tenfour_outbound::events::Token;
+use tenfour_outbound::events::SecretToken;
 use tenfour_s3::query::percent_encode;
 use thiserror::Error;
 
@@ -34,13 +34,13 @@ impl SignInError {
         ))
     }
 
-    pub fn busy() -> Self {
+    pub fn too_many_sign_ins() -> Self {
         Self("Too many concurrent sign-ins. Try again in a few seconds".to_owned())
     }
 
     /// The browser's sign-in cookie is missing, or belongs to a different attempt than the
     /// provider's callback.
-    pub fn expired() -> Self {
+    pub fn attempt_expired() -> Self {
         Self(
             "This sign-in attempt has expired, or the browser does not accept cookies. Start again"
                 .to_owned(),
@@ -84,7 +84,7 @@ impl From<ProviderError> for SignInError {
 pub struct OAuthClient {
     pub id: String,
     /// `None` for a public OAuth client, which has no secret.
-    pub secret: Option<Token>,
+    pub secret: Option<SecretToken>,
 }
 
 /// A sign-in attempt, identified by a random secret.
@@ -180,18 +180,19 @@ impl OAuthClient {
                 .any(|supported_method| supported_method == method)
         };
         let mut authorization_header = None;
-        if let Some(Token(secret)) = &self.secret {
+        if let Some(SecretToken(secret)) = &self.secret {
             if supports_auth_method("client_secret_post")
                 && !supports_auth_method("client_secret_basic")
             {
                 form_fields.push(("client_secret", secret.as_str()));
             } else {
-                let credentials = format!(
+                let basic_auth_credentials = format!(
                     "{}:{}",
                     encode_form_value(&self.id),
                     encode_form_value(secret)
                 );
-                authorization_header = Some(format!("Basic {}", STANDARD.encode(credentials)));
+                authorization_header =
+                    Some(format!("Basic {}", STANDARD.encode(basic_auth_credentials)));
             }
         }
         // Omit the `client_id` form field when using Basic authentication. Some providers treat the
@@ -203,11 +204,14 @@ impl OAuthClient {
             encoded_body: encode_form(&form_fields),
             authorization_header,
         };
-        let response_body =
-            fetch::fetch_resource(&endpoint, issuer, ProviderResource::Form(&form_post))
-                .await
-                .map_err(ProviderError::from)?;
-        let response_body: TokenResponse = serde_json::from_slice(&response_body).map_err(|_| {
+        let response_body = fetch::fetch_resource(
+            &endpoint,
+            issuer,
+            ProviderResource::FormResponse(&form_post),
+        )
+        .await
+        .map_err(ProviderError::from)?;
+        let token_response: TokenResponse = serde_json::from_slice(&response_body).map_err(|_| {
             SignInError::rejected(
                 "the provider's response has no ID token; check that the provider supports the `openid` scope",
             )
@@ -215,14 +219,14 @@ impl OAuthClient {
         // Check only the nonce here. STS verifies the rest of the token later, when the web console
         // exchanges it for credentials. STS cannot check the nonce, because it does not know about
         // the sign-in attempt.
-        let token = UnverifiedToken::parse(&response_body.id_token)
+        let id_token = UnverifiedToken::parse(&token_response.id_token)
             .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
-        if token.claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {
+        if id_token.claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {
             return Err(SignInError::rejected(
                 "the provider's ID token belongs to a different sign-in attempt",
             ));
         }
-        Ok(response_body.id_token)
+        Ok(token_response.id_token)
     }
 }
 

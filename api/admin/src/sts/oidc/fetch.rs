@@ -21,7 +21,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tenfour_outbound::http_client::{
-    HttpClient, RequestError, is_host_relative, is_proxied, port, unbracketed_host,
+    HttpClient, RequestError, is_host_relative, is_proxied, port_or_default, unbracketed_host,
 };
 use tenfour_types::Scaled as _;
 use thiserror::Error;
@@ -73,7 +73,7 @@ pub enum ProviderResource<'a> {
     /// The public keys with which the provider's tokens are verified (JWKS).
     SigningKeys,
     /// The response to a POST of this form, for example to the token endpoint.
-    Form(&'a FormPost),
+    FormResponse(&'a FormPost),
 }
 
 /// Fetches one of the issuer's resources from `url`.
@@ -85,7 +85,7 @@ pub async fn fetch_resource(
     let uri: Uri = url
         .parse()
         .map_err(|_| FetchError::UrlNotAllowed(url.to_owned()))?;
-    let host_and_port = (unbracketed_host(&uri).to_owned(), port(&uri));
+    let host_and_port = (unbracketed_host(&uri).to_owned(), port_or_default(&uri));
     let dns_lookup = async { Ok(lookup_host(host_and_port).await?.collect()) };
     fetch_with_lookup(url, issuer, dns_lookup, resource).await
 }
@@ -162,9 +162,9 @@ enum HttpError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("{0}")]
-    Status(StatusCode),
+    UnexpectedStatus(StatusCode),
     #[error("{0}")]
-    Body(Box<dyn std::error::Error + Send + Sync>),
+    ReadBody(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// Sends the request with `client`, and returns the response body.
@@ -179,13 +179,13 @@ async fn send_request(
     // request that accepts only plain JSON.
     let accept_header = match resource {
         ProviderResource::SigningKeys => "application/jwk-set+json, application/json",
-        ProviderResource::Discovery | ProviderResource::Form(_) => "application/json",
+        ProviderResource::Discovery | ProviderResource::FormResponse(_) => "application/json",
     };
     let (mut request, body) = match resource {
-        ProviderResource::Form(post) => {
+        ProviderResource::FormResponse(form_post) => {
             let request = Request::post(uri)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-            (request, Bytes::from(post.encoded_body.clone()))
+            (request, Bytes::from(form_post.encoded_body.clone()))
         }
         ProviderResource::Discovery | ProviderResource::SigningKeys => {
             (Request::get(uri), Bytes::new())
@@ -194,26 +194,26 @@ async fn send_request(
     request = request
         .header(header::HOST, authority)
         .header(header::ACCEPT, accept_header);
-    if let ProviderResource::Form(FormPost {
+    if let ProviderResource::FormResponse(FormPost {
         authorization_header: Some(authorization),
         ..
     }) = resource
     {
         request = request.header(header::AUTHORIZATION, authorization);
-    } else if !matches!(resource, ProviderResource::Form(_))
-        && let Some(token) = issuer.bearer_header_for(uri).await?
+    } else if !matches!(resource, ProviderResource::FormResponse(_))
+        && let Some(bearer_header) = issuer.bearer_header_for(uri).await?
     {
-        request = request.header(header::AUTHORIZATION, token);
+        request = request.header(header::AUTHORIZATION, bearer_header);
     }
     let response = client.send(request.body(Full::new(body))?).await?;
     // Any other status is an error. That includes redirects, which are not followed.
     if response.status() != StatusCode::OK {
-        return Err(HttpError::Status(response.status()));
+        return Err(HttpError::UnexpectedStatus(response.status()));
     }
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
         .collect()
         .await;
-    Ok(body.map_err(HttpError::Body)?.to_bytes())
+    Ok(body.map_err(HttpError::ReadBody)?.to_bytes())
 }
 
 /// Whether a URL may be requested. Only a provider that is itself on localhost may use localhost
@@ -247,7 +247,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
-    fn issuer(url: &str, allows_local_addresses: bool) -> Issuer<'_> {
+    fn unconfigured_issuer(url: &str, allows_local_addresses: bool) -> Issuer<'_> {
         Issuer {
             url,
             allows_local_addresses,
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn loopback_and_link_local_addresses_are_local() {
-        let parses_as_local = |address: &str| is_host_relative(address.parse().unwrap());
+        let is_local_address = |address: &str| is_host_relative(address.parse().unwrap());
         for address in [
             "127.0.0.1",
             "127.9.9.9",
@@ -307,7 +307,7 @@ mod tests {
             "fe80::1",
             "::ffff:127.0.0.1",
         ] {
-            assert!(parses_as_local(address), "{address}");
+            assert!(is_local_address(address), "{address}");
         }
         for address in [
             "10.0.0.1",
@@ -316,7 +316,7 @@ mod tests {
             "2001:db8::1",
             "fd00::1",
         ] {
-            assert!(!parses_as_local(address), "{address}");
+            assert!(!is_local_address(address), "{address}");
         }
     }
 
@@ -328,7 +328,7 @@ mod tests {
         let url = "https://id.example/keys";
         let error = fetch_with_lookup(
             url,
-            issuer("https://id.example", false),
+            unconfigured_issuer("https://id.example", false),
             dns_lookup(),
             ProviderResource::SigningKeys,
         )
@@ -353,7 +353,7 @@ mod tests {
             read_first_byte,
             fetch_with_lookup(
                 url,
-                issuer("https://id.example", true),
+                unconfigured_issuer("https://id.example", true),
                 dns_lookup(),
                 ProviderResource::SigningKeys
             )
@@ -392,7 +392,7 @@ mod tests {
             let fetch = || {
                 fetch_resource(
                     &url,
-                    issuer(&provider_url, false),
+                    unconfigured_issuer(&provider_url, false),
                     ProviderResource::Discovery,
                 )
             };

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_outbound::http_client::{HttpClient, HttpClientOptions, port};
+use tenfour_outbound::http_client::{HttpClient, HttpClientOptions, port_or_default};
 use tenfour_outbound::tls_client::{self, TlsClientError};
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -15,7 +15,9 @@ use tokio::task::{JoinError, spawn_blocking};
 #[derive(Debug, thiserror::Error)]
 pub enum IssuerError {
     /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
-    #[error("invalid URL {0:?} for an identity provider: expected a form such as https://id.example")]
+    #[error(
+        "invalid URL {0:?} for an identity provider: expected a form such as https://id.example"
+    )]
     InvalidUrl(String),
     /// `ca_file` is set, but would have no effect because no URL uses HTTPS.
     #[error("an identity provider's `ca_file` option can be used only with an https:// URL")]
@@ -27,11 +29,13 @@ pub enum IssuerError {
     #[error("cannot read the identity provider's token file {0}: {1}")]
     ReadTokenFile(PathBuf, io::Error),
     /// The token file is empty, or not a valid header value.
-    #[error("the identity provider's token file {0} does not contain a token: it is empty, or has invalid characters")]
+    #[error(
+        "the identity provider's token file {0} does not contain a token: it is empty, or has invalid characters"
+    )]
     InvalidTokenFile(PathBuf),
     /// The background task that reads the CA file or the token file panicked or was cancelled.
     #[error(transparent)]
-    Task(#[from] JoinError),
+    ReadTaskFailed(#[from] JoinError),
 }
 
 /// Connection settings for one identity provider. These settings alone do not make the cluster
@@ -58,8 +62,8 @@ impl IdentityProviderConfig {
     /// Checks the URLs and reads the CA and token files, so that configuration errors are reported
     /// at startup. Performs blocking I/O.
     pub fn validate(&self) -> Result<(), IssuerError> {
-        let keys_url = self.jwks_url.as_ref().unwrap_or(&self.url);
-        for url in [&self.url, keys_url] {
+        let jwks_url = self.jwks_url.as_ref().unwrap_or(&self.url);
+        for url in [&self.url, jwks_url] {
             let is_valid = |uri: Uri| {
                 matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some()
             };
@@ -68,10 +72,10 @@ impl IdentityProviderConfig {
             }
         }
         if self.ca_file.is_some() {
-            if !self.url.starts_with("https://") && !keys_url.starts_with("https://") {
+            if !self.url.starts_with("https://") && !jwks_url.starts_with("https://") {
                 return Err(IssuerError::CaWithoutHttps);
             }
-            tls_client::config(self.ca_file.as_deref())?;
+            tls_client::build_config(self.ca_file.as_deref())?;
         }
         self.token_file
             .as_deref()
@@ -99,7 +103,7 @@ impl Issuers {
 
     /// Returns the issuer with this URL. An issuer that is not configured gets the default
     /// connection settings.
-    pub fn get<'a>(&'a self, url: &'a str) -> Issuer<'a> {
+    pub fn for_url<'a>(&'a self, url: &'a str) -> Issuer<'a> {
         let config = self
             .configs
             .iter()
@@ -157,7 +161,7 @@ impl Issuer<'_> {
         uri: &Uri,
     ) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
-            token_file: Some(file),
+            token_file: Some(token_file),
             ca_file,
             ..
         }) = self.config
@@ -172,25 +176,25 @@ impl Issuer<'_> {
         if !is_same_origin && !uses_configured_ca {
             return Ok(None);
         }
-        let file = file.clone();
-        spawn_blocking(move || read_bearer_header(&file))
+        let token_file = token_file.clone();
+        spawn_blocking(move || read_bearer_header(&token_file))
             .await?
             .map(Some)
     }
 }
 
 fn origin(uri: &Uri) -> (Option<&str>, Option<&str>, u16) {
-    (uri.scheme_str(), uri.host(), port(uri))
+    (uri.scheme_str(), uri.host(), port_or_default(uri))
 }
 
-fn read_bearer_header(file: &Path) -> Result<HeaderValue, IssuerError> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| IssuerError::ReadTokenFile(file.to_owned(), error))?;
+fn read_bearer_header(token_file: &Path) -> Result<HeaderValue, IssuerError> {
+    let text = std::fs::read_to_string(token_file)
+        .map_err(|error| IssuerError::ReadTokenFile(token_file.to_owned(), error))?;
     let token = text.trim();
     let header = HeaderValue::from_str(&format!("Bearer {token}"))
         .ok()
         .filter(|_| !token.is_empty());
-    let mut header = header.ok_or_else(|| IssuerError::InvalidTokenFile(file.to_owned()))?;
+    let mut header = header.ok_or_else(|| IssuerError::InvalidTokenFile(token_file.to_owned()))?;
     header.set_sensitive(true);
     Ok(header)
 }
@@ -213,35 +217,35 @@ mod tests {
             ca_file: Some("ca.crt".into()),
             ..public_ca_config.clone()
         };
-        let token_for = async |config: &IdentityProviderConfig, destination: &str| {
+        let header_sent_to = async |config: &IdentityProviderConfig, destination: &str| {
             let issuers = Issuers::new(false, std::slice::from_ref(config));
             issuers
-                .get(url)
+                .for_url(url)
                 .bearer_header_for(&destination.parse().unwrap())
                 .await
                 .unwrap()
         };
         assert_eq!(
-            token_for(&public_ca_config, "https://id.example:443/keys")
+            header_sent_to(&public_ca_config, "https://id.example:443/keys")
                 .await
                 .unwrap(),
             "Bearer first"
         );
         assert_eq!(
-            token_for(&public_ca_config, "https://other.example/keys").await,
+            header_sent_to(&public_ca_config, "https://other.example/keys").await,
             None
         );
         assert_eq!(
-            token_for(&public_ca_config, "https://id.example:8443/keys").await,
+            header_sent_to(&public_ca_config, "https://id.example:8443/keys").await,
             None
         );
         assert_eq!(
-            token_for(&private_ca_config, "http://id.example/keys").await,
+            header_sent_to(&private_ca_config, "http://id.example/keys").await,
             None
         );
         std::fs::write(&file, "rotated").unwrap();
         assert_eq!(
-            token_for(&private_ca_config, "https://other.example/keys")
+            header_sent_to(&private_ca_config, "https://other.example/keys")
                 .await
                 .unwrap(),
             "Bearer rotated"

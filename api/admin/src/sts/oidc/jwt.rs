@@ -44,14 +44,14 @@ impl<'a> UnverifiedToken<'a> {
             .rsplit_once('.')
             .filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
         let (header_base64, _) = signing_input.split_once('.')?;
-        let header_base64: Header =
+        let header: Header =
             serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header_base64).ok()?).ok()?;
         let claims = insecure_decode_claims(token).ok()?;
-        let is_valid = header_base64.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
+        let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
         is_valid.then_some(Self {
             signing_input,
             signature,
-            header: header_base64,
+            header,
             claims,
         })
     }
@@ -69,8 +69,8 @@ impl<'a> UnverifiedToken<'a> {
     /// Verifies the signature, and returns the claims. Returns `None` if no key matches the token's
     /// key id and algorithm, which may mean that the provider has rotated its keys.
     pub fn verify(&self, keys: &[VerificationKey]) -> Option<Result<&Claims, InvalidSignature>> {
-        let matches_key_id = |key: &&VerificationKey| match (&self.header.kid, &key.id) {
-            (Some(token_key_id), Some(id)) => token_key_id == id,
+        let matches_key_id = |key: &&VerificationKey| match (&self.header.kid, &key.key_id) {
+            (Some(token_key_id), Some(key_id)) => token_key_id == key_id,
             (Some(_), None) => false,
             (None, _) => true,
         };
@@ -105,7 +105,7 @@ pub struct InvalidSignature;
 
 /// A public key of a provider.
 pub struct VerificationKey {
-    id: Option<String>,
+    key_id: Option<String>,
     /// The only algorithm that the key may be used with, if the provider specifies one.
     required_algorithm: Option<String>,
     /// The algorithms that the key's type and curve support.
@@ -130,12 +130,12 @@ struct Jwk {
 
 /// Parses a JSON Web Key Set. Skips keys of unsupported types and keys that are not meant for
 /// signatures. Returns `None` if the set itself is malformed.
-pub fn parse_key_set(document: &[u8]) -> Option<Vec<VerificationKey>> {
+pub fn parse_key_set(jwks_json: &[u8]) -> Option<Vec<VerificationKey>> {
     #[derive(Deserialize)]
     struct JwkSet {
         keys: Vec<Value>,
     }
-    let jwk_set: JwkSet = serde_json::from_slice(document).ok()?;
+    let jwk_set: JwkSet = serde_json::from_slice(jwks_json).ok()?;
     let keys = jwk_set
         .keys
         .into_iter()
@@ -182,7 +182,7 @@ impl VerificationKey {
                 _ => return None,
             };
         Some(Self {
-            id: jwk.kid,
+            key_id: jwk.kid,
             required_algorithm: jwk.alg,
             supported_algorithms,
             decoding_key,
@@ -290,8 +290,9 @@ mod tests {
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng).unwrap();
         let key_pair =
             EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8.as_ref()).unwrap();
-        let point = key_pair.public_key().as_ref();
-        let [x, y] = [&point[1..33], &point[33..]].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+        let public_key_point = key_pair.public_key().as_ref();
+        let [x, y] = [&public_key_point[1..33], &public_key_point[33..]]
+            .map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
         let ec_keys =
             keys_from_jwk(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
         let sign = |message: &[u8]| key_pair.sign(&rng, message).unwrap().as_ref().to_vec();

@@ -104,13 +104,13 @@ pub async fn verify_token(
             "The token's issuer (iss claim) does not match the identity provider's URL",
         ));
     }
-    let (cache, issuer) = (
+    let (key_cache, issuer) = (
         SigningKeyCache::for_provider(&provider.url),
-        issuers.get(&provider.url),
+        issuers.for_url(&provider.url),
     );
-    let mut keys = cache.get_or_fetch(false, issuer).await?;
+    let mut keys = key_cache.get_or_fetch(false, issuer).await?;
     if token.verify(&keys).is_none() {
-        keys = cache.get_or_fetch(true, issuer).await?;
+        keys = key_cache.get_or_fetch(true, issuer).await?;
     }
     let no_key_error =
         || invalid_token_error("Couldn't retrieve verification key from your identity provider");
@@ -154,25 +154,25 @@ pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
 
 fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> {
     // Some providers send fractional seconds.
-    let claim_as_unix_s = |name: &str| {
+    let time_claim_s = |name: &str| {
         claims
             .get(name)
             .and_then(Value::as_f64)
             .map(|seconds| seconds.max(0.0) as u64)
     };
-    let expires_at_s = claim_as_unix_s("exp")
-        .ok_or_else(|| invalid_token_error("Missing a required claim: exp"))?;
+    let expires_at_s =
+        time_claim_s("exp").ok_or_else(|| invalid_token_error("Missing a required claim: exp"))?;
     if expires_at_s.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
         return Err(TokenError::Expired {
             now: now_s,
             expires: expires_at_s,
         });
     }
-    let max_not_before_s = now_s.saturating_add(CLOCK_SKEW_SECONDS);
+    let latest_allowed_start_s = now_s.saturating_add(CLOCK_SKEW_SECONDS);
     if ["nbf", "iat"]
         .into_iter()
-        .filter_map(claim_as_unix_s)
-        .any(|not_before_s| not_before_s > max_not_before_s)
+        .filter_map(time_claim_s)
+        .any(|not_before_s| not_before_s > latest_allowed_start_s)
     {
         return Err(invalid_token_error(
             "Token is not valid yet: check the clocks of the identity provider and the gateway",
@@ -212,9 +212,9 @@ impl KeyCacheState {
 impl SigningKeyCache {
     /// Returns the process-wide cache for a provider.
     fn for_provider(url: &str) -> Arc<Self> {
-        static CACHES: LazyLock<SyncMutex<HashMap<String, Arc<SigningKeyCache>>>> =
+        static CACHE_BY_PROVIDER_URL: LazyLock<SyncMutex<HashMap<String, Arc<SigningKeyCache>>>> =
             LazyLock::new(SyncMutex::default);
-        let mut caches = CACHES.lock();
+        let mut caches = CACHE_BY_PROVIDER_URL.lock();
         if let Some(cache) = caches.get(url) {
             return cache.clone();
         }

@@ -7,8 +7,8 @@ use crate::dates::datetime_from_ms;
 use crate::encryption::WriteEncryption;
 use crate::requester::LogDeliveryDecision;
 use crate::transfer::{
-    AccessError, Authorize, BodySummary, ComputedDigests, Source, SourceError, WriteDestination,
-    WriteError,
+    AccessError, Authorize, BodySummary, ComputedDigests, ObjectSource, SourceError,
+    WriteDestination, WriteError,
 };
 use crate::{Backend, OpError, now_ms};
 use std::time::Duration;
@@ -54,17 +54,17 @@ impl AccessLogBuffer {
     /// the write is denied, drops the lines. After any other error, keeps them for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
-            lines_by_stream: streams,
+            lines_by_stream,
             dropped_since_flush: dropped_line_count,
             ..
-        } = std::mem::take(&mut *self.0.pending.lock());
+        } = std::mem::take(&mut *self.0.pending_lines.lock());
         if dropped_line_count > 0 {
             tracing::warn!(
                 lines = dropped_line_count,
                 "dropped bucket access log lines: the gateway's log buffer was full"
             );
         }
-        for (stream, lines) in streams {
+        for (stream, lines) in lines_by_stream {
             let Some(key) = stream.generate_object_key(region, now_ms()) else {
                 self.record_dropped_lines(&lines);
                 continue;
@@ -147,7 +147,7 @@ impl LogStream {
             .await
             .map_err(|error| match error {
                 OpError::Write(error) => error,
-                error => WriteError::Metadata(error.to_string()),
+                error => WriteError::MetadataUnavailable(error.to_string()),
             })?;
         encryption.add_to_headers(&mut headers);
         let authorizer = LogDeliveryAuthorizer {
@@ -162,7 +162,7 @@ impl LogStream {
         };
         let mut body_source = LogBodySource {
             unread_bytes: lines.as_bytes(),
-            total_size: lines.len() as u64,
+            total_bytes: lines.len() as u64,
         };
         encryption
             .store(backend, &authorizer, destination, &mut body_source)
@@ -203,13 +203,13 @@ impl Authorize for LogDeliveryAuthorizer<'_> {
 
 struct LogBodySource<'a> {
     unread_bytes: &'a [u8],
-    total_size: u64,
+    total_bytes: u64,
 }
 
 #[async_trait::async_trait]
-impl Source for LogBodySource<'_> {
+impl ObjectSource for LogBodySource<'_> {
     fn size(&self) -> u64 {
-        self.total_size
+        self.total_bytes
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
@@ -250,12 +250,12 @@ mod tests {
             let key = stream
                 .generate_object_key("us-east-1", 784_111_777_000)
                 .unwrap();
-            let (prefix, suffix) = key.as_str().rsplit_once('-').unwrap();
+            let (key_stem, suffix) = key.as_str().rsplit_once('-').unwrap();
             assert!(
                 suffix.len() == 16 && suffix.chars().all(|ch| ch.is_ascii_hexdigit()),
                 "{suffix}"
             );
-            prefix.to_owned()
+            key_stem.to_owned()
         };
         assert_eq!(
             key_without_suffix(LogKeyFormat::Simple, None),

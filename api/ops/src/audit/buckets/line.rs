@@ -1,7 +1,9 @@
 //! Formats a line of an S3 server access log: space-separated fields in a fixed order, with `-` for
 //! unknown values.
 
-use super::super::record::{FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate};
+use super::super::record::{
+    FIELD_BYTES_MAX, METHOD_BYTES_MAX, SHORT_FIELD_BYTES_MAX, truncate_with_ellipsis,
+};
 use crate::dates::datetime_from_ms;
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -57,12 +59,12 @@ pub struct AccessLogEntry<'a> {
     pub requester_id: Option<&'a str>,
     pub request_id: &'a str,
     /// The operation in Amazon's log format, such as `REST.GET.OBJECT`.
-    pub operation: &'a str,
+    pub operation_name: &'a str,
     /// The object key as it appears in the request path.
     pub key: Option<&'a str>,
     /// Method, path with query, and HTTP version.
     pub request_line: (&'a str, &'a str, &'a str),
-    pub status: Option<u16>,
+    pub http_status: Option<u16>,
     /// The S3 error code.
     pub error_code: Option<&'a str>,
     /// Number of response body bytes sent.
@@ -102,8 +104,8 @@ impl AccessLogEntry<'_> {
         let (method, url, http_version) = self.request_line;
         let request_line = format!(
             "{} {} {http_version}",
-            truncate(method, METHOD_BYTES_MAX),
-            truncate(url, FIELD_BYTES_MAX)
+            truncate_with_ellipsis(method, METHOD_BYTES_MAX),
+            truncate_with_ellipsis(url, FIELD_BYTES_MAX)
         );
         let mut line = String::with_capacity(512);
         // Writing to a `String` cannot fail.
@@ -119,15 +121,15 @@ impl AccessLogEntry<'_> {
             escape_unquoted(client_ip.as_deref()),
             escape_unquoted(self.requester_id),
             escape_unquoted(Some(self.request_id)),
-            escape_unquoted(Some(self.operation)),
+            escape_unquoted(Some(self.operation_name)),
             escape_unquoted(
                 self.key
                     .filter(|key| !key.is_empty())
-                    .map(|key| truncate(key, FIELD_BYTES_MAX))
+                    .map(|key| truncate_with_ellipsis(key, FIELD_BYTES_MAX))
                     .as_deref()
             ),
             escape_quoted(Some(&request_line)),
-            format_number(self.status.map(u64::from)),
+            format_number(self.http_status.map(u64::from)),
             escape_unquoted(self.error_code),
             format_number((self.bytes_sent > 0).then_some(self.bytes_sent)),
             format_number(self.object_size),
@@ -148,7 +150,7 @@ impl AccessLogEntry<'_> {
 
 /// Truncates a client-supplied header value.
 fn truncate_header(text: Option<&str>) -> Option<Cow<'_, str>> {
-    text.map(|text| truncate(text, SHORT_FIELD_BYTES_MAX))
+    text.map(|text| truncate_with_ellipsis(text, SHORT_FIELD_BYTES_MAX))
 }
 
 /// Escapes a field that is delimited by spaces.
@@ -202,7 +204,7 @@ pub fn operation_name(method: &str, has_key: bool, query: Option<&str>, is_copy:
         let subresource = SUBRESOURCE_LOG_NAMES
             .iter()
             .find(|(name, _)| has_parameter(name))
-            .map(|(_, resource)| *resource);
+            .map(|(_, log_name)| *log_name);
         subresource.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
     };
     format!(
@@ -210,7 +212,7 @@ pub fn operation_name(method: &str, has_key: bool, query: Option<&str>, is_copy:
         if is_copy {
             "COPY".into()
         } else {
-            truncate(method, METHOD_BYTES_MAX)
+            truncate_with_ellipsis(method, METHOD_BYTES_MAX)
         }
     )
 }
@@ -258,10 +260,10 @@ mod tests {
             time_ms: 784_111_777_000,
             client_ip: Some("10.0.0.9".parse().unwrap()),
             request_id: "00AB",
-            operation: "REST.GET.OBJECT",
+            operation_name: "REST.GET.OBJECT",
             key: Some("a%20b"),
             request_line: ("GET", "/photos/a%20b", "HTTP/1.1"),
-            status: Some(200),
+            http_status: Some(200),
             bytes_sent: 5,
             object_size: Some(5),
             total_ms: 7,

@@ -89,7 +89,7 @@ pub struct AccessLogBuffer(Arc<SharedBuffer>);
 
 #[derive(Default)]
 struct SharedBuffer {
-    pending: Mutex<PendingLines>,
+    pending_lines: Mutex<PendingLines>,
     /// Notified when a stream reaches `FLUSH_THRESHOLD_BYTES`.
     flush_needed: Notify,
     /// Number of lines dropped for any reason since the gateway started.
@@ -127,20 +127,19 @@ impl AccessLogBuffer {
         bucket_name: &BucketName,
         config: &Config,
     ) -> Option<BucketLogWriter> {
-        let bucket_entry = config.buckets.get(bucket_name)?;
-        let target =
-            (*LogTarget::from_settings(config.settings.get(&bucket_entry.id)?)?).clone()?;
+        let bucket = config.buckets.get(bucket_name)?;
+        let target = (*LogTarget::from_settings(config.settings.get(&bucket.id)?)?).clone()?;
         Some(BucketLogWriter {
             buffer: self.clone(),
             source_bucket: bucket_name.clone(),
-            source_owner: bucket_entry.owner.clone(),
+            source_owner: bucket.owner.clone(),
             target,
         })
     }
 
     /// Whether no lines are buffered.
     pub fn is_empty(&self) -> bool {
-        self.0.pending.lock().lines_by_stream.is_empty()
+        self.0.pending_lines.lock().lines_by_stream.is_empty()
     }
 
     fn record_dropped_lines(&self, lines: &str) -> u64 {
@@ -154,16 +153,19 @@ impl AccessLogBuffer {
     /// Buffers lines, or drops them if the buffer is full. Returns `true` if this call made the
     /// stream reach `FLUSH_THRESHOLD_BYTES`.
     fn append(&self, stream: LogStream, lines: &str) -> bool {
-        let mut pending = self.0.pending.lock();
-        let stream_bytes = pending.lines_by_stream.get(&stream).map_or(0, String::len);
-        if pending.total_bytes + lines.len() > BUFFER_BYTES_MAX
-            || stream_bytes + lines.len() > STREAM_BYTES_MAX
+        let mut pending_lines = self.0.pending_lines.lock();
+        let buffered_stream_bytes = pending_lines
+            .lines_by_stream
+            .get(&stream)
+            .map_or(0, String::len);
+        if pending_lines.total_bytes + lines.len() > BUFFER_BYTES_MAX
+            || buffered_stream_bytes + lines.len() > STREAM_BYTES_MAX
         {
-            pending.dropped_since_flush += self.record_dropped_lines(lines);
+            pending_lines.dropped_since_flush += self.record_dropped_lines(lines);
             return false;
         }
-        pending.total_bytes += lines.len();
-        let stream_lines = pending.lines_by_stream.entry(stream).or_default();
+        pending_lines.total_bytes += lines.len();
+        let stream_lines = pending_lines.lines_by_stream.entry(stream).or_default();
         let was_over_threshold = stream_lines.len() >= FLUSH_THRESHOLD_BYTES;
         stream_lines.push_str(lines);
         !was_over_threshold && stream_lines.len() >= FLUSH_THRESHOLD_BYTES
@@ -178,19 +180,19 @@ impl BucketLogWriter {
             (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
         let Self {
             source_bucket: source_bucket_name,
-            source_owner: owner,
+            source_owner,
             target,
             ..
         } = self;
         let stream = LogStream {
             source_bucket: source_bucket_name.clone(),
-            source_owner: owner.clone(),
+            source_owner: source_owner.clone(),
             target: target.clone(),
             event_day,
         };
         if self.buffer.append(
             stream,
-            &entry.format_line(owner, source_bucket_name.as_str()),
+            &entry.format_line(source_owner, source_bucket_name.as_str()),
         ) {
             self.buffer.0.flush_needed.notify_one();
         }
@@ -217,7 +219,7 @@ mod tests {
         };
         let long_field = "x".repeat(64 << 10);
         let entry = AccessLogEntry {
-            operation: "REST.GET.OBJECT",
+            operation_name: "REST.GET.OBJECT",
             key: Some(&long_field),
             request_line: (&long_field, &long_field, "HTTP/1.1"),
             referer: Some(&long_field),
@@ -244,10 +246,10 @@ mod tests {
             dropped_line_counter.load(Ordering::Relaxed),
             dropped_from_busy_bucket
         );
-        let pending = log_buffer.0.pending.lock();
+        let pending_lines = log_buffer.0.pending_lines.lock();
         assert!(
-            pending.lines_by_stream.len() == 2
-                && pending
+            pending_lines.lines_by_stream.len() == 2
+                && pending_lines
                     .lines_by_stream
                     .values()
                     .all(|text| text.ends_with("- -\n"))

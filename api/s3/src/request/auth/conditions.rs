@@ -8,11 +8,11 @@ use crate::request::signature::SignatureKind;
 use hyper::header::DATE;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
-use tenfour_access::Context;
+use tenfour_access::ConditionContext;
 use tenfour_ops::attributes::is_attribute_header;
 use tenfour_ops::condition_keys::{ConditionKeyValue, from_headers};
 use tenfour_ops::now_ms;
-use tenfour_ops::requester::ConditionSource;
+use tenfour_ops::requester::ConditionKeySource;
 use time::OffsetDateTime;
 
 /// Query parameters, and the condition keys that they map to.
@@ -51,13 +51,13 @@ enum SignatureType {
 impl HttpConditionSource {
     /// Copies the parts of a request that condition keys are derived from.
     ///
-    /// `is_rdma_control` is true for an HTTP request that controls an RDMA transfer. The headers of
+    /// `is_rdma_control_request` is true for an HTTP request that controls an RDMA transfer. The headers of
     /// such a request do not describe the transferred object.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,
         is_tls: bool,
-        is_rdma_control: bool,
+        is_rdma_control_request: bool,
     ) -> Self {
         let signature_type = match signature {
             SignatureKind::HeaderV4(_) => SignatureType::HeaderV4,
@@ -71,13 +71,13 @@ impl HttpConditionSource {
             headers: parts.headers.clone(),
             uri: parts.uri.clone(),
             is_tls,
-            is_rdma_control_request: is_rdma_control,
+            is_rdma_control_request,
             signature_type,
         }
     }
 
     /// Returns the signing time as the client sent it.
-    fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
+    fn signing_time_text<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
         Some(match self.signature_type {
             SignatureType::PresignedV4 => query.get("X-Amz-Date")?,
             SignatureType::HeaderV4 | SignatureType::HeaderV2 => self
@@ -108,8 +108,8 @@ impl HttpConditionSource {
     }
 }
 
-fn signature_age_condition(signed_at: &str) -> Option<ConditionKeyValue> {
-    let date = dates::parse(signed_at)?;
+fn signature_age_condition(signing_time_text: &str) -> Option<ConditionKeyValue> {
+    let date = dates::parse(signing_time_text)?;
     let signed_at_ms =
         u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
     Some((
@@ -135,8 +135,8 @@ pub fn form_signature_conditions(is_sigv2: bool, amz_date: Option<&str>) -> Vec<
         .collect()
 }
 
-impl ConditionSource for HttpConditionSource {
-    fn add_to_context(&self, context: &mut Context) {
+impl ConditionKeySource for HttpConditionSource {
+    fn add_to_context(&self, context: &mut ConditionContext) {
         context.add("aws:SecureTransport", self.is_tls.to_string());
         let (auth_type, signature_version) = match self.signature_type {
             SignatureType::HeaderV4 => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
@@ -155,8 +155,11 @@ impl ConditionSource for HttpConditionSource {
         let Some(query) = Query::parse(self.uri.query()) else {
             return;
         };
-        if let Some((key, age)) = self.signed_at(&query).and_then(signature_age_condition) {
-            context.add(&key, age);
+        if let Some((condition_key, age_ms)) = self
+            .signing_time_text(&query)
+            .and_then(signature_age_condition)
+        {
+            context.add(&condition_key, age_ms);
         }
         for (parameter_name, condition_key) in QUERY_CONDITION_KEYS
             .into_iter()
@@ -194,11 +197,15 @@ impl ConditionSource for HttpConditionSource {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::test_requests::parts;
+    use crate::request::test_requests::request_parts;
 
-    fn context_for(uri: &str, headers: &[(&str, &str)], signature: &SignatureKind) -> Context {
-        let mut context = Context::default();
-        HttpConditionSource::new(&parts("GET", uri, headers), signature, true, false)
+    fn context_for(
+        uri: &str,
+        headers: &[(&str, &str)],
+        signature: &SignatureKind,
+    ) -> ConditionContext {
+        let mut context = ConditionContext::default();
+        HttpConditionSource::new(&request_parts("GET", uri, headers), signature, true, false)
             .add_to_context(&mut context);
         context
     }

@@ -18,7 +18,7 @@ pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderV
     let encoded_source: String = original_value.as_bytes().iter().map(escape_byte).collect();
     let rewritten_value = HeaderValue::from_str(&encoded_source)
         .ok()
-        .filter(|encoded_source| encoded_source != original_value)?;
+        .filter(|value| value != original_value)?;
     Some((COPY_SOURCE_HEADER, Some(rewritten_value)))
 }
 

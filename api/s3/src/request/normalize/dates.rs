@@ -65,13 +65,12 @@ pub fn to_rfc3339(text: &str) -> Option<String> {
 
 /// Parses a date in any format that clients send.
 pub fn parse(text: &str) -> Option<OffsetDateTime> {
-    let http_text = text.trim().replace(" UTC", " GMT");
-    let (before_fraction, fraction_and_zone) =
-        http_text.split_once('.').unwrap_or((&http_text, ""));
+    let gmt_text = text.trim().replace(" UTC", " GMT");
+    let (before_fraction, fraction_and_zone) = gmt_text.split_once('.').unwrap_or((&gmt_text, ""));
     let zone = fraction_and_zone.trim_start_matches(|character: char| character.is_ascii_digit());
     let parse_rfc2822 = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
     parse_rfc2822(&format!("{before_fraction}{zone}"))
-        .or_else(|| parse_rfc2822(&reorder_obsolete_format(&http_text)?))
+        .or_else(|| parse_rfc2822(&reorder_obsolete_format(&gmt_text)?))
         .or_else(|| parse_iso(text))
 }
 

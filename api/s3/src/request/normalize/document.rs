@@ -65,7 +65,7 @@ pub fn has_xml_body(parts: &Parts) -> bool {
 
 /// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked
 /// before normalisation. Elements that s3s does not support are saved in the request's extensions.
-pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
+pub async fn read_and_normalize(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
     // s3s hides the cause of a read failure, so assume a signature mismatch. Any other cause has
     // been recorded in the request's `BodyState`, and the HTTP handler reports that error instead.
@@ -73,7 +73,7 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let original_xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
         let expected_digests =
-            ExpectedDigests::from_document_headers(&request.headers, request.uri.query())
+            ExpectedDigests::from_non_object_headers(&request.headers, request.uri.query())
                 .map_err(to_s3_error)?;
         let trailers = request
             .trailing_headers
@@ -120,10 +120,10 @@ fn extract_bucket_tags(document: &[u8]) -> Option<BucketTags> {
     let text = std::str::from_utf8(document)
         .ok()?
         .strip_prefix("<CreateBucketConfiguration>")?;
-    let (_, tags) = text.split_once("<Tags>")?;
-    let (tags, _) = tags.split_once("</Tags>")?;
+    let (_, text_from_tags) = text.split_once("<Tags>")?;
+    let (tag_elements, _) = text_from_tags.split_once("</Tags>")?;
     Some(BucketTags(format!(
-        "<Tagging><TagSet>{tags}</TagSet></Tagging>"
+        "<Tagging><TagSet>{tag_elements}</TagSet></Tagging>"
     )))
 }
 
@@ -172,9 +172,9 @@ mod tests {
 
     #[test]
     fn create_bucket_tags_are_extracted() {
-        let configuration = "<CreateBucketConfiguration><LocationConstraint>x</LocationConstraint><Tags><Tag><Key>a</Key>\
+        let create_bucket_xml = "<CreateBucketConfiguration><LocationConstraint>x</LocationConstraint><Tags><Tag><Key>a</Key>\
                              <Value>&lt;/Tags></Value></Tag></Tags></CreateBucketConfiguration>";
-        let tags = extract_bucket_tags(configuration.as_bytes()).unwrap().0;
+        let tags = extract_bucket_tags(create_bucket_xml.as_bytes()).unwrap().0;
         assert!(
             tags.starts_with("<Tagging><TagSet><Tag>")
                 && tags.ends_with("</Tag></TagSet></Tagging>"),

@@ -92,10 +92,10 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
             return (name.starts_with("x-amz-") && !is_significant_when_empty(name))
                 .then_some(None);
         }
-        let (_, rewrite) = HEADER_REWRITES
+        let (_, rewrite_value) = HEADER_REWRITES
             .iter()
             .find(|(header_name, _)| *header_name == name)?;
-        HeaderValue::try_from(rewrite(value.to_str().ok()?)?)
+        HeaderValue::try_from(rewrite_value(value.to_str().ok()?)?)
             .ok()
             .map(Some)
     };
@@ -221,7 +221,7 @@ impl S3Route for NormalizingRoute {
             Requester::new(&credentials.access_key, credentials.secret_key.expose())
         });
         let requester = requester.unwrap_or_else(Requester::anonymous);
-        let rewrites = request
+        let pending_rewrites = request
             .extensions
             .remove::<PendingRewrites>()
             .ok_or_else(|| {
@@ -230,8 +230,8 @@ impl S3Route for NormalizingRoute {
                  pending rewrites",
                 )
             })?;
-        let body = if rewrites.has_xml_body {
-            document::read(&mut request).await?
+        let body = if pending_rewrites.has_xml_body {
+            document::read_and_normalize(&mut request).await?
         } else {
             std::mem::take(&mut request.input)
         };
@@ -244,7 +244,7 @@ impl S3Route for NormalizingRoute {
             )
         })?;
         *normalized_request.headers_mut() =
-            apply_header_rewrites(canonical_headers.clone(), rewrites.header_rewrites);
+            apply_header_rewrites(canonical_headers.clone(), pending_rewrites.header_rewrites);
         *normalized_request.extensions_mut() = request.extensions;
         normalized_request.extensions_mut().insert(requester);
         normalized_request
@@ -262,13 +262,13 @@ impl S3Route for NormalizingRoute {
     }
 }
 
-/// Applies `rewrites`, and removes the `Authorization` header.
+/// Applies `header_rewrites`, and removes the `Authorization` header.
 fn apply_header_rewrites(
     mut headers: HeaderMap,
-    rewrites: Vec<(HeaderName, Option<HeaderValue>)>,
+    header_rewrites: Vec<(HeaderName, Option<HeaderValue>)>,
 ) -> HeaderMap {
     headers.remove(AUTHORIZATION);
-    for (name, value) in rewrites {
+    for (name, value) in header_rewrites {
         match value {
             Some(value) => drop(headers.insert(name, value)),
             None => drop(headers.remove(name)),
@@ -281,11 +281,11 @@ fn apply_header_rewrites(
 /// means that the pair is removed.
 fn rewrite_parameter(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-    let (_, rewrite) = PARAMETER_REWRITES
+    let (_, rewrite_value) = PARAMETER_REWRITES
         .iter()
         .find(|(parameter_name, _)| *parameter_name == name)?;
     let value = percent_decode(value, true)?;
-    match rewrite(&value)? {
+    match rewrite_value(&value)? {
         rewritten_value if rewritten_value.is_empty() => Some(rewritten_value),
         rewritten_value => (rewritten_value != value)
             .then(|| format!("{name}={}", percent_encode(&rewritten_value))),
@@ -317,11 +317,11 @@ mod tests {
     use super::*;
 
     fn is_marked_for_normalization(method: Method, range_headers: &[&str]) -> bool {
-        let mut request = Request::builder().method(method);
+        let mut request_builder = Request::builder().method(method);
         for range in range_headers {
-            request = request.header(RANGE, *range);
+            request_builder = request_builder.header(RANGE, *range);
         }
-        let mut parts = request.body(()).unwrap().into_parts().0;
+        let mut parts = request_builder.body(()).unwrap().into_parts().0;
         mark_for_normalization(&mut parts, false);
         parts.extensions.get::<PendingRewrites>().is_some()
     }

@@ -181,7 +181,9 @@ impl DocumentWriter {
         let writer = self.output.get_or_insert_with(|| Writer::new(Vec::new()));
         writer.write_event(event).map_err(malformed_xml_error)?;
         if writer.get_ref().len() > OUTPUT_BYTES_MAX {
-            return Err(malformed_xml_error("the document is too long after normalization"));
+            return Err(malformed_xml_error(
+                "the document is too long after normalization",
+            ));
         }
         Ok(())
     }
@@ -211,7 +213,7 @@ fn normalize_element_name(local_name: &[u8], is_root: bool) -> Result<String, Re
         .iter()
         .find(|(legacy_name, _)| is_root && *legacy_name == name);
     Ok(legacy_mapping
-        .map_or(name, |(_, current_name)| *current_name)
+        .map_or(name, |(_, s3s_name)| *s3s_name)
         .to_owned())
 }
 
@@ -219,9 +221,9 @@ fn normalize_element_name(local_name: &[u8], is_root: bool) -> Result<String, Re
 /// trimmed. Free text, such as an object key, keeps its surrounding whitespace.
 fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
     let trimmed_text = text.trim();
-    let invalid_value_error = |problem: &str| {
+    let invalid_value_error = |problem_description: &str| {
         Err(malformed_xml_error(format!(
-            "{trimmed_text:?} in <{element_name}> is {problem}"
+            "{trimmed_text:?} in <{element_name}> is {problem_description}"
         )))
     };
     match element_name {
@@ -290,7 +292,7 @@ mod tests {
 
     #[test]
     fn entities_cdata_and_line_endings_are_decoded() {
-        for (input, expected_key) in [
+        for (key_xml, expected_key) in [
             ("a&amp;b", "a&amp;b"),
             ("a&#38;b", "a&amp;b"),
             ("a<![CDATA[&]]>b", "a&amp;b"),
@@ -304,7 +306,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                normalize_to_string(format!("<a><Key>{input}</Key></a>")),
+                normalize_to_string(format!("<a><Key>{key_xml}</Key></a>")),
                 Ok(format!("<a><Key>{expected_key}</Key></a>"))
             );
         }
@@ -322,12 +324,9 @@ mod tests {
 
     #[test]
     fn encoding_is_detected_from_bom() {
-        let text = "<Key>ä😀</Key>";
-        assert_eq!(
-            normalize_to_string(format!("\u{feff}{text}")).unwrap(),
-            text
-        );
-        let utf16_units = || std::iter::once(0xfeff).chain(text.encode_utf16());
+        let xml = "<Key>ä😀</Key>";
+        assert_eq!(normalize_to_string(format!("\u{feff}{xml}")).unwrap(), xml);
+        let utf16_units = || std::iter::once(0xfeff).chain(xml.encode_utf16());
         assert_eq!(
             normalize_to_string(
                 utf16_units()
@@ -335,7 +334,7 @@ mod tests {
                     .collect::<Vec<u8>>()
             )
             .unwrap(),
-            text
+            xml
         );
         assert_eq!(
             normalize_to_string(
@@ -344,7 +343,7 @@ mod tests {
                     .collect::<Vec<u8>>()
             )
             .unwrap(),
-            text
+            xml
         );
         assert!(
             normalize_to_string(b"<Key>\xe4</Key>")

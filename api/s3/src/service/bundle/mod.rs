@@ -40,7 +40,8 @@ use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
 use tenfour_ops::counters::{
-    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
+    BucketCounters, CompletedRequest, MetricsOperation, RequestCounters, RequestTransport,
+    SlowRequest,
 };
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_ops::rejection::slow_down;
@@ -52,16 +53,16 @@ use tenfour_types::{BucketName, ObjectKey, Scaled as _};
 use tokio::time::timeout;
 
 /// Number of keys that are looked up together.
-const KEYS_PER_LOOKUP: usize = 256;
+const KEYS_PER_BATCH: usize = 256;
 /// Maximum duration of a response, the same as in Tigris. An object's data cannot be
 /// garbage-collected while the bundle has it open. This timeout therefore also limits how long a
 /// slow client can keep deleted data on disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
-const MEMORY_BUDGET_BYTES: u64 = 1 << 30;
-/// The share of `MEMORY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do not
+const GATEWAY_BUDGET_BYTES: u64 = 1 << 30;
+/// The share of `GATEWAY_BUDGET_BYTES` that one account may hold, so that its stalled bundles do not
 /// block other accounts.
-const ACCOUNT_BUDGET_BYTES: u64 = MEMORY_BUDGET_BYTES / 2;
+const ACCOUNT_BUDGET_BYTES: u64 = GATEWAY_BUDGET_BYTES / 2;
 /// Memory charged per bundle for its output buffers and open objects. Each key costs an additional
 /// `KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len()` bytes.
 const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
@@ -80,7 +81,7 @@ pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
 /// signature before it calls the route.
 pub struct BundleRoute {
     operations: Operations,
-    access_key_usage: KeyUsageRecorder,
+    key_usage_recorder: KeyUsageRecorder,
     request_counters: Arc<RequestCounters>,
     gateway_budget: MemoryBudget,
     /// The memory budget of each account that has a bundle in progress.
@@ -104,28 +105,28 @@ impl S3Route for BundleRoute {
 impl BundleRoute {
     pub fn new(
         operations: Operations,
-        access_key_usage: KeyUsageRecorder,
+        key_usage_recorder: KeyUsageRecorder,
         request_counters: Arc<RequestCounters>,
     ) -> Self {
         Self {
             operations,
-            access_key_usage,
+            key_usage_recorder,
             request_counters,
-            gateway_budget: MemoryBudget::new(MEMORY_BUDGET_BYTES),
+            gateway_budget: MemoryBudget::new(GATEWAY_BUDGET_BYTES),
             account_budgets: Mutex::default(),
         }
     }
 
     /// Reserves `bytes` from both the account's and the gateway's budget, until the returned guard
     /// is dropped. Returns `None` on timeout.
-    async fn reserve_memory(&self, account: &str, bytes: u64) -> Option<impl Send + use<>> {
+    async fn reserve_memory(&self, account_name: &str, bytes: u64) -> Option<impl Send + use<>> {
         let account_budget = {
             let mut budgets = self.account_budgets.lock();
             budgets.retain(|_, budget| budget.strong_count() > 0);
-            let budget = budgets.get(account).and_then(Weak::upgrade);
+            let budget = budgets.get(account_name).and_then(Weak::upgrade);
             let budget =
                 budget.unwrap_or_else(|| Arc::new(MemoryBudget::new(ACCOUNT_BUDGET_BYTES)));
-            budgets.insert(account.to_owned(), Arc::downgrade(&budget));
+            budgets.insert(account_name.to_owned(), Arc::downgrade(&budget));
             budget
         };
         let account_permit = account_budget.acquire(bytes).await?;
@@ -147,7 +148,7 @@ impl BundleRoute {
         let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose())
             .with_request_context(request.extensions.get())
             .with_session(request.extensions.get());
-        self.access_key_usage.record_use(&requester, "s3");
+        self.key_usage_recorder.record_use(&requester, "s3");
         request::check_query(request.uri.query())?;
         let options = BundleOptions::from_headers(&request.headers)?;
         let domain = self.operations.virtual_host_domain.as_deref();
@@ -159,33 +160,36 @@ impl BundleRoute {
                 )
             })?;
         let expected_owner = joined_header_values(&request.headers, "x-amz-expected-bucket-owner");
-        let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
-        LookupAuthorizer(&access).resolve_bucket(&*backend).await?;
+        let bucket_access_request =
+            requester.access_request(bucket.clone(), expected_owner.as_deref());
+        LookupAuthorizer(&bucket_access_request)
+            .resolve_bucket(&*backend)
+            .await?;
 
         // s3s does not report why reading the body failed, so assume a signature mismatch. If the
         // cause was different, the outer HTTP handler replaces this error with the real one.
-        let body = request
+        let read_body_result = request
             .input
             .store_all_limited(XML_BYTES_MAX as usize)
             .await;
-        let keys = parse_keys(&body.map_err(|_| SourceError::SignatureMismatch)?)?;
+        let keys = parse_keys(&read_body_result.map_err(|_| SourceError::SignatureMismatch)?)?;
         let memory_per_key = keys
             .iter()
             .map(|key| KEY_OVERHEAD_BYTES + COPIES_PER_KEY * key.len());
         let memory_bytes = BUNDLE_OVERHEAD_BYTES + memory_per_key.sum::<usize>();
         let memory_permit = self
-            .reserve_memory(access.fair_queue_name(), memory_bytes as u64)
+            .reserve_memory(bucket_access_request.fair_queue_name(), memory_bytes as u64)
             .await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
-        let batch_read_for_key = |key: &String| {
-            let access = access
+        let read_request_for_key = |key: &String| {
+            let key_access_request = bucket_access_request
                 .with_separate_audit_entry(None)
                 .for_actions(&[actions::GET_OBJECT], Some(key));
             let key = ObjectKey::new(key)
                 .map_err(|error| Rejection::new("InvalidArgument", error.to_string()))
-                .inspect_err(|error| access.record_failure(error.code()))?;
+                .inspect_err(|error| key_access_request.record_failure(error.code()))?;
             Ok(BatchRead {
-                access_request: access,
+                access_request: key_access_request,
                 key,
                 range: ReadRange::All,
             })
@@ -193,12 +197,12 @@ impl BundleRoute {
         let bucket_exists = |name: &str| {
             BucketName::new(name).is_ok_and(|name| backend.config().buckets.contains_key(&name))
         };
-        let bundle = Bundle {
-            reads: keys.iter().map(batch_read_for_key).collect(),
+        let bundle = BundleDownload {
+            read_requests: keys.iter().map(read_request_for_key).collect(),
             keys,
             bucket_counters: self
                 .request_counters
-                .bucket_counters(bucket.as_str(), bucket_exists),
+                .ensure_bucket_counters(bucket.as_str(), bucket_exists),
             request_counters: self.request_counters.clone(),
             backend,
             customer_key,
@@ -208,7 +212,7 @@ impl BundleRoute {
         if options.key_error_mode == KeyErrorMode::Fail {
             let first_batch_errors: Vec<_> = first_batch
                 .iter()
-                .map(|object| object.as_ref().err().cloned())
+                .map(|open_result| open_result.as_ref().err().cloned())
                 .collect();
             if let Some(response) = bundle.check_all_keys(first_batch_errors).await? {
                 return Ok(response);
@@ -236,23 +240,31 @@ impl BundleRoute {
     }
 }
 
-struct Bundle {
+struct BundleDownload {
     backend: Arc<dyn Backend>,
     keys: Vec<String>,
     /// For each of `keys`, its read request, or the error if the key is invalid.
-    reads: Vec<Result<BatchRead, Rejection>>,
+    read_requests: Vec<Result<BatchRead, Rejection>>,
     customer_key: Option<CustomerKey>,
     key_error_mode: KeyErrorMode,
     request_counters: Arc<RequestCounters>,
     bucket_counters: Option<Arc<BucketCounters>>,
 }
 
-impl Bundle {
-    /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at `first_key_index`.
+impl BundleDownload {
+    /// Opens up to `KEYS_PER_BATCH` objects, starting with the key at `first_key_index`.
     async fn open_batch(&self, first_key_index: usize) -> Vec<OpenResult> {
-        let reads =
-            &self.reads[first_key_index..self.reads.len().min(first_key_index + KEYS_PER_LOOKUP)];
-        batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
+        let batch_read_requests = &self.read_requests[first_key_index
+            ..self
+                .read_requests
+                .len()
+                .min(first_key_index + KEYS_PER_BATCH)];
+        batch::open_many(
+            &*self.backend,
+            batch_read_requests,
+            self.customer_key.as_ref(),
+        )
+        .await
     }
 
     /// Checks that every object can be opened. `open_errors` holds the outcomes for the first keys,
@@ -267,8 +279,8 @@ impl Bundle {
     ) -> Result<Option<S3Response<Body>>, Rejection> {
         let started_at = Instant::now();
         while open_errors.len() < self.keys.len() {
-            let objects = self.open_batch(open_errors.len()).await;
-            open_errors.extend(objects.into_iter().map(Result::err));
+            let open_results = self.open_batch(open_errors.len()).await;
+            open_errors.extend(open_results.into_iter().map(Result::err));
         }
         let (mut missing_keys, mut other_error) = (Vec::new(), None);
         for (key_index, error) in open_errors.into_iter().enumerate() {
@@ -291,21 +303,27 @@ impl Bundle {
         first_batch: Vec<OpenResult>,
         mut writer: BundleWriter,
     ) -> io::Result<()> {
-        let (mut objects, mut key_index) = (first_batch.into_iter(), 0);
+        let (mut unsent_batch_results, mut key_index) = (first_batch.into_iter(), 0);
         let (mut totals, mut skipped_keys) = (BundleTotals::default(), Vec::new());
         let member_names = tar::MemberNames::new(&self.keys);
         while key_index < self.keys.len() {
             let started_at = Instant::now();
-            if objects.len() == 0 {
-                objects = self.open_batch(key_index).await.into_iter();
+            if unsent_batch_results.len() == 0 {
+                unsent_batch_results = self.open_batch(key_index).await.into_iter();
             }
-            let next_objects = batch::prefetch_next_window(&*self.backend, &mut objects).await;
+            let prefetched_results =
+                batch::prefetch_next_window(&*self.backend, &mut unsent_batch_results).await;
             let fetch_duration = started_at.elapsed();
-            for object in next_objects {
+            for open_result in prefetched_results {
                 let key = &self.keys[key_index];
-                let object = object.and_then(|object| self.authorize_again(key_index, object));
-                self.record_key_outcome(key_index, object.as_ref().err(), fetch_duration);
-                match object {
+                let authorized_result =
+                    open_result.and_then(|object| self.authorize_again(key_index, object));
+                self.record_key_outcome(
+                    key_index,
+                    authorized_result.as_ref().err(),
+                    fetch_duration,
+                );
+                match authorized_result {
                     Ok(object) => {
                         totals.object_count += 1;
                         totals.object_bytes += object.manifest.size;
@@ -324,7 +342,11 @@ impl Bundle {
             let skipped_keys_json = json!({ "skipped": skipped_keys }).to_string();
             let size = skipped_keys_json.len() as u64;
             writer
-                .write(&tar::header(tar::ERRORS_MEMBER_NAME, size, now_ms()))
+                .write(&tar::member_header_blocks(
+                    tar::ERRORS_MEMBER_NAME,
+                    size,
+                    now_ms(),
+                ))
                 .await?;
             writer.write(skipped_keys_json.as_bytes()).await?;
             writer.write(tar::padding(size)).await?;
@@ -336,8 +358,8 @@ impl Bundle {
     /// Repeats the access check just before the object is sent. A slow client may get to an object
     /// minutes after it was opened, and its permission may have been revoked since.
     fn authorize_again(&self, key_index: usize, object: OpenObject) -> OpenResult {
-        if let Ok(read) = &self.reads[key_index] {
-            read.authorize(&self.backend.config(), Some(&object.attributes))?;
+        if let Ok(read_request) = &self.read_requests[key_index] {
+            read_request.authorize(&self.backend.config(), Some(&object.attributes))?;
         }
         Ok(object)
     }
@@ -345,34 +367,37 @@ impl Bundle {
     /// Counts the read of one key as a GET in the metrics, and adds any error to the key's audit
     /// entry. The bytes sent are counted under the bundle request, not under this GET.
     fn record_key_outcome(&self, key_index: usize, error: Option<&Rejection>, duration: Duration) {
-        let read = self.reads[key_index].as_ref().ok();
-        let context = read.and_then(|read| read.access_request.requester().request_context());
-        if let Some((read, error)) = read.zip(error) {
-            read.access_request.record_failure(error.code());
+        let read_request = self.read_requests[key_index].as_ref().ok();
+        let request_context =
+            read_request.and_then(|read| read.access_request.requester().request_context());
+        if let Some((read_request, error)) = read_request.zip(error) {
+            read_request.access_request.record_failure(error.code());
         }
         let status = error.map_or(StatusCode::OK, |error| {
             let status = to_s3_error(error.clone()).status_code();
             status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
         });
-        let request = CompletedRequest {
-            operation: Operation::GetObject,
+        let completed_request = CompletedRequest {
+            operation: MetricsOperation::GetObject,
             transport: RequestTransport::Http,
             status: Some(status.as_u16()),
-            error: error.map(Rejection::code),
+            error_code: error.map(Rejection::code),
             time_to_first_byte: Some(duration),
             duration,
             bytes_received: 0,
             bytes_sent: 0,
-            bucket: self.bucket_counters.as_deref(),
+            bucket_counters: self.bucket_counters.as_deref(),
         };
-        self.request_counters.record(&request, || SlowRequest {
-            time_ms: now_ms(),
-            id: context.map_or_else(String::new, |context| context.request_id.to_string()),
-            path: read.map_or_else(String::new, |read| {
-                percent_encode(&format!("/{}/{}", read.access_request.bucket(), read.key))
-            }),
-            ..SlowRequest::default()
-        });
+        self.request_counters
+            .record(&completed_request, || SlowRequest {
+                time_ms: now_ms(),
+                id: request_context
+                    .map_or_else(String::new, |context| context.request_id.to_string()),
+                path: read_request.map_or_else(String::new, |read| {
+                    percent_encode(&format!("/{}/{}", read.access_request.bucket(), read.key))
+                }),
+                ..SlowRequest::default()
+            });
     }
 }
 
@@ -382,7 +407,7 @@ async fn write_object(
     mut object: OpenObject,
 ) -> io::Result<()> {
     let (size, mut written_bytes) = (object.manifest.size, 0);
-    let header = tar::header(member_name, size, object.manifest.modified_ms);
+    let header = tar::member_header_blocks(member_name, size, object.manifest.modified_ms);
     writer.write(&header).await?;
     while written_bytes < size {
         let data = object
@@ -397,12 +422,12 @@ async fn write_object(
     writer.write(tar::padding(size)).await
 }
 
-fn missing_keys_response(keys: &[&str]) -> S3Response<Body> {
+fn missing_keys_response(missing_keys: &[&str]) -> S3Response<Body> {
     let mut xml = String::from(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?><Error><Code>BundleKeyNotFound</Code>\
          <Message>One or more keys of the bundle do not exist.</Message><MissingKeys>",
     );
-    for key in keys {
+    for key in missing_keys {
         let key = echo_if_valid_xml(key).unwrap_or_else(|| percent_encode(key));
         xml.extend(["<Key>", &minimal_escape(key), "</Key>"]);
     }

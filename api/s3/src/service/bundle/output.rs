@@ -68,24 +68,27 @@ impl BundleWriter {
             Compression::Zstd => ("application/zstd", Some(Compressor::Zstd)),
         };
         let (frame_sender, frame_receiver) = mpsc::channel::<Frame<Bytes>>(1);
-        let stream = futures::stream::unfold(Some(frame_receiver), |frame_receiver| async move {
-            let mut frame_receiver = frame_receiver?;
-            Some(match frame_receiver.recv().await {
-                Some(frame) if frame.is_data() => (Ok(frame), Some(frame_receiver)),
-                Some(trailers) => (Ok(trailers), None),
-                None => (
-                    Err(io::Error::other(
-                        "the multi-object download (POST ?bundle) was aborted before the archive was complete",
-                    )),
-                    None,
-                ),
-            })
-        });
+        let frame_stream = futures::stream::unfold(
+            Some(frame_receiver),
+            |frame_receiver| async move {
+                let mut frame_receiver = frame_receiver?;
+                Some(match frame_receiver.recv().await {
+                    Some(frame) if frame.is_data() => (Ok(frame), Some(frame_receiver)),
+                    Some(trailers) => (Ok(trailers), None),
+                    None => (
+                        Err(io::Error::other(
+                            "the multi-object download (POST ?bundle) was aborted before the archive was complete",
+                        )),
+                        None,
+                    ),
+                })
+            },
+        );
         let headers = HeaderMap::from_iter([
             (CONTENT_TYPE, HeaderValue::from_static(content_type)),
             (TRAILER, HeaderValue::from_static(TRAILER_NAMES)),
         ]);
-        let body = Body::http_body_unsync(StreamBody::new(futures::StreamExt::fuse(stream)));
+        let body = Body::http_body_unsync(StreamBody::new(futures::StreamExt::fuse(frame_stream)));
         let writer = Self {
             pending_chunk: Vec::with_capacity(CHUNK_BYTES),
             compressor,
@@ -126,9 +129,9 @@ impl BundleWriter {
         if let Some(mut compressor) = self.compressor.take() {
             // Compressing a chunk takes milliseconds. Use a blocking thread, so that other requests
             // on this runtime thread are not delayed.
-            let compress = move || (compressor.compress(&chunk, is_last), compressor);
-            let (result, compressor) = tokio::task::spawn_blocking(compress).await?;
-            (chunk, self.compressor) = (result?, Some(compressor));
+            let compress_chunk = move || (compressor.compress(&chunk, is_last), compressor);
+            let (compress_result, compressor) = tokio::task::spawn_blocking(compress_chunk).await?;
+            (chunk, self.compressor) = (compress_result?, Some(compressor));
         }
         self.send_frame(Frame::data(chunk.into())).await
     }

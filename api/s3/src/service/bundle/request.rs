@@ -39,7 +39,7 @@ pub(super) struct BundleOptions {
 impl BundleOptions {
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
         reject_unsupported(headers)?;
-        let is_unsupported = |name: &&str| {
+        let is_unsupported_header = |name: &&str| {
             *name == "range"
                 || name.starts_with("if-")
                 || name.starts_with("x-tigris-snapshot")
@@ -49,7 +49,7 @@ impl BundleOptions {
         if let Some(name) = headers
             .keys()
             .map(hyper::header::HeaderName::as_str)
-            .find(is_unsupported)
+            .find(is_unsupported_header)
         {
             return Err(not_implemented(&format!(
                 "The header {name} on a bundle request"
@@ -110,14 +110,14 @@ pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
 /// (`<Bundle><Object><Key>...`).
 pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
     let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
-    let keys = if body.trim_ascii_start().starts_with(b"<") {
+    let parse_result = if body.trim_ascii_start().starts_with(b"<") {
         parse_xml_keys(body).ok_or_else(|| {
             "the XML does not have the form <Bundle><Object><Key>...</Key></Object></Bundle>"
                 .to_owned()
         })
     } else {
-        let document = serde_json::from_slice::<JsonKeyList>(body);
-        document.map(|document| document.keys).map_err(|error| {
+        let json_result = serde_json::from_slice::<JsonKeyList>(body);
+        json_result.map(|key_list| key_list.keys).map_err(|error| {
             format!(
                 "the JSON is not an object with only a 'keys' array of strings (line {}, column {})",
                 error.line(),
@@ -125,12 +125,12 @@ pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
             )
         })
     };
-    let keys = keys.and_then(|keys| match keys.len() {
+    let checked_keys = parse_result.and_then(|keys| match keys.len() {
         1..=KEYS_MAX => Ok(keys),
         0 => Err("the list is empty".to_owned()),
         _ => Err("the list has too many keys".to_owned()),
     });
-    keys.map_err(|reason| {
+    checked_keys.map_err(|reason| {
         let message = format!(
             "The body of a multi-object download (POST ?bundle) must list 1 to {KEYS_MAX} \
                  keys, but {reason}."
@@ -180,8 +180,9 @@ fn parse_xml_keys(body: &[u8]) -> Option<Vec<String>> {
             Event::Start(element) => match (depth, element.local_name().as_ref()) {
                 (0, b"Bundle") | (1, b"Object") => depth += 1,
                 (2, b"Key") => {
-                    let span = reader.read_to_end(element.name()).ok()?;
-                    let escaped_key = text.get(span.start as usize..span.end as usize)?;
+                    let content_span = reader.read_to_end(element.name()).ok()?;
+                    let escaped_key =
+                        text.get(content_span.start as usize..content_span.end as usize)?;
                     keys.push(
                         unescape(escaped_key)
                             .ok()
@@ -224,7 +225,8 @@ mod tests {
 
     #[test]
     fn malformed_and_oversized_lists_are_rejected() {
-        let json_with_keys = |count| serde_json::json!({ "keys": vec!["k"; count] }).to_string();
+        let json_with_keys =
+            |key_count| serde_json::json!({ "keys": vec!["k"; key_count] }).to_string();
         assert_eq!(
             parse_keys(json_with_keys(KEYS_MAX).as_bytes())
                 .unwrap()

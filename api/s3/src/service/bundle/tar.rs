@@ -11,7 +11,7 @@ const BLOCK_BYTES: usize = 512;
 pub(super) const END_OF_ARCHIVE: [u8; 2 * BLOCK_BYTES] = [0; _];
 /// Name of the last member, which lists the keys that were skipped.
 pub(super) const ERRORS_MEMBER_NAME: &str = "__bundle_errors.json";
-const RESERVED_PREFIX: &str = "__bundle_";
+const RESERVED_NAME_PREFIX: &str = "__bundle_";
 /// The archive directory for objects whose keys are not safe as paths.
 const ESCAPED_DIRECTORY: &str = "__bundle_escaped/";
 /// Maximum length of one path component on Linux file systems (NAME_MAX).
@@ -58,11 +58,11 @@ impl<'a> MemberNames<'a> {
 }
 
 fn is_safe_path(key: &str) -> bool {
-    let is_file_name = |component: &str| {
+    let is_valid_component = |component: &str| {
         !matches!(component, "" | "." | "..") && component.len() <= FILE_NAME_BYTES_MAX
     };
-    key.split('/').all(is_file_name)
-        && !key.starts_with(RESERVED_PREFIX)
+    key.split('/').all(is_valid_component)
+        && !key.starts_with(RESERVED_NAME_PREFIX)
         && !key.contains(|character: char| character == '\\' || character.is_control())
 }
 
@@ -70,25 +70,25 @@ fn is_safe_path(key: &str) -> bool {
 /// into nested directories. Their names end with `+`, which no escaped file name contains, so a
 /// directory cannot collide with a file.
 fn escape_key(key: &str) -> String {
-    let mut name = ESCAPED_DIRECTORY.to_owned();
-    let mut component_start = name.len();
+    let mut member_path = ESCAPED_DIRECTORY.to_owned();
+    let mut component_start = member_path.len();
     for byte in key.bytes() {
-        if name.len() - component_start + "%XX+".len() > FILE_NAME_BYTES_MAX {
-            name.push_str("+/");
-            component_start = name.len();
+        if member_path.len() - component_start + "%XX+".len() > FILE_NAME_BYTES_MAX {
+            member_path.push_str("+/");
+            component_start = member_path.len();
         }
         if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') {
-            name.push(byte.into());
+            member_path.push(byte.into());
         } else {
-            let _ = write!(name, "%{byte:02X}");
+            let _ = write!(member_path, "%{byte:02X}");
         }
     }
-    name
+    member_path
 }
 
 /// Returns the blocks that precede a member's data: a pax header if one is needed, then the ustar
 /// header.
-pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
+pub(super) fn member_header_blocks(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
     let fits_name_field = name.len() <= NAME_FIELD_BYTES && name.is_ascii();
     let mut pax_records = String::new();
     if !fits_name_field {
@@ -128,10 +128,11 @@ pub(super) fn padding(size: u64) -> &'static [u8] {
 /// Formats a pax record. A record starts with its total length, which includes the digits of the
 /// length itself.
 fn pax_record(keyword: &str, value: &str) -> String {
-    let text = format!(" {keyword}={value}\n");
+    let text_after_length = format!(" {keyword}={value}\n");
     let digit_count = |number: usize| number.ilog10() as usize + 1;
-    let length = text.len() + digit_count(text.len() + digit_count(text.len()));
-    format!("{length}{text}")
+    let length = text_after_length.len()
+        + digit_count(text_after_length.len() + digit_count(text_after_length.len()));
+    format!("{length}{text_after_length}")
 }
 
 fn ustar_block(name: &str, size: u64, modified_s: u64, type_flag: u8) -> [u8; BLOCK_BYTES] {
@@ -196,7 +197,7 @@ mod tests {
         for key in ["a/b.jpg", "..a/b..", "größe 1"] {
             assert_eq!(member_name(key), key);
         }
-        for (key, name) in [
+        for (key, escaped_name) in [
             ("../a", "%2E%2E%2Fa"),
             ("/a", "%2Fa"),
             ("a/", "a%2F"),
@@ -205,7 +206,10 @@ mod tests {
             (ERRORS_MEMBER_NAME, "__bundle_errors%2Ejson"),
             ("__bundle_escaped/%2Fa", "__bundle_escaped%2F%252Fa"),
         ] {
-            assert_eq!(member_name(key), format!("{ESCAPED_DIRECTORY}{name}"));
+            assert_eq!(
+                member_name(key),
+                format!("{ESCAPED_DIRECTORY}{escaped_name}")
+            );
         }
     }
 
@@ -219,7 +223,7 @@ mod tests {
 
     #[test]
     fn size_above_8_gib_is_in_a_pax_record() {
-        let blocks = header("a", 1 << 33, 0);
+        let blocks = member_header_blocks("a", 1 << 33, 0);
         assert_eq!(blocks.len(), 3 * BLOCK_BYTES);
         assert!(blocks[BLOCK_BYTES..].starts_with(b"19 size=8589934592\n"));
     }

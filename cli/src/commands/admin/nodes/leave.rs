@@ -15,12 +15,12 @@ use tokio::time::sleep;
 pub(super) async fn remove_drained_node(
     metadata: &Metadata,
     session: &Session,
-    node: NodeId,
+    node_id: NodeId,
     should_wait: bool,
 ) -> Result<()> {
-    let node_number = node.0;
+    let node_number = node_id.0;
     let map = metadata.refresh_map().await?;
-    if !map.nodes.contains_key(&node)
+    if !map.nodes.contains_key(&node_id)
         && let Some(dir) = session.local_cluster_dir()
         && remove_node(dir, node_number)?
     {
@@ -31,14 +31,14 @@ pub(super) async fn remove_drained_node(
         return Ok(());
     }
     if should_wait
-        && is_leaving(&map, node)
-        && map.count_slots_referencing(&node_disk_ids(&map, node)) > 0
+        && is_leaving(&map, node_id)
+        && map.count_slots_referencing(&node_disk_ids(&map, node_id)) > 0
     {
-        wait_until_node_empty(session, metadata, node).await?;
+        wait_until_node_empty(session, metadata, node_id).await?;
     }
-    let disk_ids = node_actions::close_to_writes(metadata, node).await?;
-    wait_for_no_misplaced_shards(session, metadata, node, &disk_ids, should_wait).await?;
-    session.print(node_actions::remove_closed(metadata, node).await?);
+    let disk_ids = node_actions::close_to_writes(metadata, node_id).await?;
+    wait_for_no_misplaced_shards(session, metadata, node_id, &disk_ids, should_wait).await?;
+    session.print(node_actions::remove_closed_node(metadata, node_id).await?);
     if let Some(dir) = session.local_cluster_dir() {
         remove_node(dir, node_number)?;
         outln!(
@@ -55,13 +55,13 @@ pub(super) async fn remove_drained_node(
 async fn wait_for_no_misplaced_shards(
     session: &Session,
     metadata: &Metadata,
-    node: NodeId,
+    node_id: NodeId,
     disk_ids: &[DiskId],
     should_wait: bool,
 ) -> Result<()> {
     let mut last_reported_reason = String::new();
     loop {
-        match node_actions::ensure_no_misplaced_shards(metadata, node, disk_ids).await {
+        match node_actions::ensure_no_misplaced_shards(metadata, node_id, disk_ids).await {
             Err(NodeActionError::NotYet { reason, .. }) if should_wait => {
                 if reason != last_reported_reason {
                     noteln!(session, "{reason}");

@@ -20,7 +20,7 @@ use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_report::node_actions::{
-    self, describe_nodes, is_leaving, node_disk_ids, node_state, pending_slot_move_count,
+    self, describe_nodes, is_leaving, node_disk_ids, pending_slot_move_count, require_node_state,
 };
 use tenfour_report::rebalancing::{self, nodes_awaiting_admission};
 use tenfour_types::{NodeId, Scaled};
@@ -134,7 +134,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
         }
         NodeCommand::Drain { node, force, wait } => {
             let metadata = session.metadata().await?;
-            session.print(node_actions::drain(&metadata, NodeId(node), force).await?);
+            session.print(node_actions::drain_node(&metadata, NodeId(node), force).await?);
             if wait {
                 wait_until_node_empty(session, &metadata, NodeId(node)).await
             } else {
@@ -143,7 +143,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
         }
         NodeCommand::Replace { old, new, wait } => {
             let metadata = session.metadata().await?;
-            replace(&metadata, session, NodeId(old), new).await?;
+            replace_node(&metadata, session, NodeId(old), new).await?;
             if wait {
                 wait_until_node_empty(session, &metadata, NodeId(old)).await
             } else {
@@ -194,19 +194,21 @@ async fn start_and_admit_nodes(
              options to admit the nodes"
         );
     }
-    let requested_node_ids: Vec<NodeId> = match (requested_node_ids.is_empty(), is_managed_by_up) {
+    let node_ids_to_admit: Vec<NodeId> = match (requested_node_ids.is_empty(), is_managed_by_up) {
         (false, _) => requested_node_ids.into_iter().map(NodeId).collect(),
         (true, _) => match nodes_awaiting_admission(&*metadata.refresh_map().await?) {
-            waiting_nodes
+            waiting_node_ids
                 if !is_managed_by_up
-                    || (!waiting_nodes.is_empty() && start_count.is_none() && !skip_admission) =>
+                    || (!waiting_node_ids.is_empty()
+                        && start_count.is_none()
+                        && !skip_admission) =>
             {
-                waiting_nodes
+                waiting_node_ids
             }
             _ => start_nodes(metadata, session, start_count.unwrap_or(1)).await?,
         },
     };
-    if requested_node_ids.is_empty() {
+    if node_ids_to_admit.is_empty() {
         bail!(
             "no node is waiting to be admitted; start `tenfour node --config FILE` on the new \
              machine, then run this command again"
@@ -217,11 +219,11 @@ async fn start_and_admit_nodes(
             session,
             "{} started and waiting: admit them with `tenfour admin node add`, or use one with \
              `tenfour admin node replace`",
-            describe_nodes(&requested_node_ids)
+            describe_nodes(&node_ids_to_admit)
         );
         return Ok(());
     }
-    session.print(node_actions::admit_nodes(metadata, requested_node_ids).await?);
+    session.print(node_actions::admit_nodes(metadata, node_ids_to_admit).await?);
     Ok(())
 }
 
@@ -231,19 +233,19 @@ async fn start_nodes(metadata: &Metadata, session: &Session, count: u32) -> Resu
         "only `tenfour up` can start nodes, and it does not manage this cluster; start \
              `tenfour node` on the new machine",
     )?;
-    let nodes: Vec<NodeId> = add_nodes(dir, count)?.into_iter().map(NodeId).collect();
+    let node_ids: Vec<NodeId> = add_nodes(dir, count)?.into_iter().map(NodeId).collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
-        let Some(unregistered_node) = nodes.iter().find(|node| !map.nodes.contains_key(node))
+        let Some(unregistered_node_id) = node_ids.iter().find(|node| !map.nodes.contains_key(node))
         else {
-            return Ok(nodes);
+            return Ok(node_ids);
         };
         if Instant::now() > deadline {
             bail!(
                 "node {0} has not registered after {1} s; see its log in {2}. Once it has \
                  registered, admit it with `tenfour admin node add {0}`",
-                unregistered_node.0,
+                unregistered_node_id.0,
                 READY_TIMEOUT.scaled().as_secs(),
                 dir.join("logs").display()
             );
@@ -252,18 +254,18 @@ async fn start_nodes(metadata: &Metadata, session: &Session, count: u32) -> Resu
     }
 }
 
-async fn replace(
+async fn replace_node(
     metadata: &Metadata,
     session: &Session,
-    old_node: NodeId,
-    new_node_id: Option<u32>,
+    old_node_id: NodeId,
+    requested_node_id: Option<u32>,
 ) -> Result<()> {
-    node_state(&*metadata.refresh_map().await?, old_node)?;
-    let new_node = match new_node_id {
+    require_node_state(&*metadata.refresh_map().await?, old_node_id)?;
+    let replacement_node_id = match requested_node_id {
         Some(node_id) => NodeId(node_id),
         None if session.local_cluster_dir().is_some() => {
             match nodes_awaiting_admission(&*metadata.refresh_map().await?).first() {
-                Some(waiting_node) => *waiting_node,
+                Some(waiting_node_id) => *waiting_node_id,
                 None => start_nodes(metadata, session, 1)
                     .await?
                     .first()
@@ -274,29 +276,33 @@ async fn replace(
         None => bail!(
             "specify the node that replaces node {}; the new node must be registered and waiting \
              to be admitted",
-            old_node.0
+            old_node_id.0
         ),
     };
-    session.print(node_actions::replace(metadata, old_node, new_node).await?);
+    session.print(node_actions::replace_node(metadata, old_node_id, replacement_node_id).await?);
     Ok(())
 }
 
 /// Waits until no placement group slot references a disk of the node. Fails if the node is not
 /// draining, or if its drain is cancelled during the wait.
-async fn wait_until_node_empty(session: &Session, metadata: &Metadata, node: NodeId) -> Result<()> {
+async fn wait_until_node_empty(
+    session: &Session,
+    metadata: &Metadata,
+    node_id: NodeId,
+) -> Result<()> {
     wait_for_slot_moves(session, metadata, |map| {
-        let slot_count = map.count_slots_referencing(&node_disk_ids(map, node));
-        if slot_count > 0 && !is_leaving(map, node) {
+        let slot_count = map.count_slots_referencing(&node_disk_ids(map, node_id));
+        if slot_count > 0 && !is_leaving(map, node_id) {
             bail!(
                 "node {0} holds {slot_count} placement group slots and is not draining; drain it with `tenfour admin \
                  node drain {0}`",
-                node.0
+                node_id.0
             );
         }
         Ok(slot_count)
     })
     .await?;
-    outln!(session, "node {} is empty", node.0);
+    outln!(session, "node {} is empty", node_id.0);
     Ok(())
 }
 

@@ -51,7 +51,7 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             entry.number.to_string(),
             iso_date(backup.catalogue.created_ms),
             format!("{} ago", format_age_since(backup.catalogue.created_ms)),
-            ByteSize(backup.catalogue.bytes()).to_string(),
+            ByteSize(backup.catalogue.total_bytes()).to_string(),
             if backup.is_full() {
                 "full backup".to_owned()
             } else {
@@ -76,15 +76,15 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             ]
         }
     };
-    let backup_json = |entry: &FoundBackup| {
+    let backup_to_json = |entry: &FoundBackup| {
         let backup = entry.backup.as_ref().ok();
         json!({
             "number": entry.number, "taken": backup.map(|backup| iso_date(backup.catalogue.created_ms)),
-            "bytes": backup.map(|backup| backup.catalogue.bytes()), "full": backup.map(Backup::is_full),
+            "bytes": backup.map(|backup| backup.catalogue.total_bytes()), "full": backup.map(Backup::is_full),
             "restorable": backup.is_some() && chains.chain_to(entry.number).is_ok(),
         })
     };
-    session.set_result(backups.iter().map(backup_json).collect());
+    session.set_result(backups.iter().map(backup_to_json).collect());
     let rows: Vec<Vec<String>> = backups.iter().map(format_row).collect();
     session.print_table(&["backup", "taken", "", "size", "contents", "state"], &rows);
 }
@@ -92,8 +92,8 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
 /// Selects the newest restorable backup that matches the filter, and returns its chain. For each
 /// newer backup that cannot be used, calls `report_unusable_backup` with the reason.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
-/// 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
+/// at 1. Numbers and timestamps may then disagree on which backup is the newest. In that case this
 /// function fails, and the operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
@@ -131,16 +131,16 @@ pub(super) fn choose_backup(
     let is_same_series = |backup: &Backup, other: &Backup| {
         backup.series_id == other.series_id && backup.series_id != 0
     };
-    let newest_backup = highest_numbered_backup.and_then(|highest_numbered_backup| {
+    let newest_backup = highest_numbered_backup.and_then(|highest| {
         let same_series_backups = restorable_backups
             .iter()
-            .filter(|backup| is_same_series(highest_numbered_backup, backup));
+            .filter(|backup| is_same_series(highest, backup));
         same_series_backups
             .max_by_key(|backup| recency_key(backup))
-            .or(Some(highest_numbered_backup))
+            .or(Some(highest))
     });
     for FoundBackup { number, backup } in backups {
-        if newest_backup.is_some_and(|newest_backup| *number <= newest_backup.catalogue.number) {
+        if newest_backup.is_some_and(|newest| *number <= newest.catalogue.number) {
             continue;
         }
         match backup {
@@ -198,27 +198,27 @@ pub(super) fn choose_backup(
             }
         }
     };
-    let (number, taken_ms) = (
+    let (newest_number, newest_created_ms) = (
         newest_backup.catalogue.number,
         newest_backup.catalogue.created_ms,
     );
     let other_series_backups = restorable_backups
         .iter()
         .filter(|other| !is_same_series(newest_backup, other));
-    let newest_catalogue_of_other_series = other_series_backups
+    let latest_other_series_catalogue = other_series_backups
         .max_by_key(|other| other.catalogue.created_ms)
         .map(|other| &other.catalogue);
     if let Some(later_catalogue) =
-        newest_catalogue_of_other_series.filter(|catalogue| catalogue.created_ms > taken_ms)
+        latest_other_series_catalogue.filter(|catalogue| catalogue.created_ms > newest_created_ms)
     {
         bail!(
-            "backup {number} has the highest number, but backup {} was taken later: the cluster \
+            "backup {newest_number} has the highest number, but backup {} was taken later: the cluster \
              was bootstrapped again between them, or a clock was wrong. Check --list, and choose \
              one with --backup N. Nothing was changed",
             later_catalogue.number
         );
     }
-    chains.chain_to(number).map_err(|missing_number| {
+    chains.chain_to(newest_number).map_err(|missing_number| {
         anyhow!("the selected backup depends on backup {missing_number}, which is missing")
     })
 }
@@ -232,28 +232,31 @@ mod tests {
 
     /// Runs `choose_backup` on backups given as `(number, creation time in ms)`. A time of `None`
     /// means that the backup is incomplete.
-    fn choose_from(backups: &[(u64, Option<u64>)], requested_number: Option<u64>) -> Result<u64> {
-        let to_entry = |&(number, taken_ms): &(u64, Option<u64>)| {
-            let build_catalogue = |taken_ms| Catalogue {
+    fn choose_from(
+        numbers_and_times: &[(u64, Option<u64>)],
+        requested_number: Option<u64>,
+    ) -> Result<u64> {
+        let to_entry = |&(number, created_ms): &(u64, Option<u64>)| {
+            let build_catalogue = |created_ms| Catalogue {
                 cluster: ClusterId([1; 16]),
                 number,
-                created_ms: taken_ms,
+                created_ms,
                 snapshots: Vec::new(),
             };
             FoundBackup {
                 number,
-                backup: taken_ms
+                backup: created_ms
                     .map(build_catalogue)
                     .map(Backup::from)
                     .ok_or(IncompleteBackup::Unfinished),
             }
         };
-        let entries: Vec<FoundBackup> = backups.iter().map(to_entry).collect();
+        let entries: Vec<FoundBackup> = numbers_and_times.iter().map(to_entry).collect();
         let filter = BackupFilter {
             number: requested_number,
             before_ms: None,
         };
-        choose_backup(&entries, filter, drop).map(|chain| chain.newest().catalogue.number)
+        choose_backup(&entries, filter, drop).map(|chain| chain.newest_backup().catalogue.number)
     }
 
     #[test]
@@ -303,19 +306,18 @@ mod tests {
             created_ms: applied_index,
             snapshots: vec![snapshot],
         };
-        let base_indexes = parent_number_and_index
+        let base_log_indexes = parent_number_and_index
             .map(|(_, base_index)| (MetaGroupId(1), base_index))
             .into_iter()
             .collect();
-        let parent_number = parent_number_and_index
-            .map_or(0, |(parent_number_and_index, _)| parent_number_and_index);
+        let parent_number = parent_number_and_index.map_or(0, |(parent_number, _)| parent_number);
         FoundBackup {
             number,
             backup: Ok(Backup {
                 catalogue,
                 series_id: 7,
                 parent_number,
-                base_log_indexes: base_indexes,
+                base_log_indexes,
             }),
         }
     }
@@ -358,7 +360,7 @@ mod tests {
                 .to_string()
                 .contains("before 1970-01-01")
         );
-        backups[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
+        backups[2].backup = Err(IncompleteBackup::MissingChunks { chunks: 1 });
         assert_eq!(
             choose_chain(&backups, Some(54)).unwrap(),
             [1, 3],

@@ -5,7 +5,7 @@ use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::config::ClusterSection;
 use tenfour_metadata::restore::{SurvivingReplica, query_running_replicas};
-use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
+use tenfour_metadata_client::{GroupStatus, MetadataClientOptions, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;
 
 /// The source of the restored metadata.
@@ -19,19 +19,22 @@ pub(super) enum RestoreSourceKind {
 /// Returns the replicas that respond. Fails if the replica at `own_address` is running, or if the
 /// other replicas make this restore unnecessary.
 ///
-/// Probes the addresses in both `peers` and `cluster_config`, because replicas may have moved, and
+/// Probes the addresses in both `peer_addresses` and `cluster_config`, because replicas may have moved, and
 /// either list may be out of date.
 pub(super) async fn probe_replicas(
     cluster_config: &ClusterSection,
-    peers: &BTreeMap<u64, HostPort>,
+    peer_addresses: &BTreeMap<u64, HostPort>,
     own_address: Option<&HostPort>,
     source_kind: RestoreSourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
-    let addresses: BTreeSet<&HostPort> = peers.values().chain(&cluster_config.metadata).collect();
+    let addresses: BTreeSet<&HostPort> = peer_addresses
+        .values()
+        .chain(&cluster_config.metadata)
+        .collect();
     let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
-    let metadata_config = MetadataConfig::new(
+    let metadata_config = MetadataClientOptions::new(
         cluster_config.cluster_id()?,
-        cluster_config.cluster_key()?,
+        cluster_config.read_cluster_key()?,
         addresses,
     );
     match query_running_replicas(&metadata_config).await {
@@ -116,15 +119,15 @@ pub(super) fn ensure_survivor_not_behind(
     survivor: &SurvivingReplica,
     responding_replicas: &[ReplicaStatus],
 ) -> Result<()> {
-    for (group, last_index) in survivor.last_log_indexes() {
+    for (group_id, survivor_last_index) in survivor.last_log_indexes() {
         let is_ahead = |replica: &&ReplicaStatus| {
             replica.groups.iter().any(|group_status| {
-                group_status.group == group && group_status.last_log_index > last_index
+                group_status.group == group_id && group_status.last_log_index > survivor_last_index
             })
         };
         if let Some(newer_replica) = responding_replicas.iter().find(is_ahead) {
             bail!(
-                "replica {} is responding, and is ahead of this one in metadata group {group}. \
+                "replica {} is responding, and is ahead of this one in metadata group {group_id}. \
                  Run the restore on that replica's host instead, or stop that replica first",
                 newer_replica.replica_id
             );
@@ -146,7 +149,7 @@ mod tests {
         own_replica_id: u64,
         source_kind: RestoreSourceKind,
     ) -> Result<usize, String> {
-        let address_of = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
+        let address_of = |replica_id: u64| HostPort::from(([127, 0, 0, 1], replica_id as u16));
         let group_status = |voter_count: u64| GroupStatus {
             group: MetaGroupId(0),
             leader_id: None,
@@ -157,11 +160,11 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica_status = |replica, voter_count| {
+        let replica_status = |replica_id, voter_count| {
             (
-                address_of(replica),
+                address_of(replica_id),
                 ReplicaStatus {
-                    replica_id: replica,
+                    replica_id,
                     groups: vec![group_status(voter_count)],
                 },
             )
@@ -169,7 +172,7 @@ mod tests {
         // Replica 77 has an empty directory and is waiting to join.
         let replicas = responding_ids
             .iter()
-            .map(|replica| replica_status(*replica, voter_count))
+            .map(|replica_id| replica_status(*replica_id, voter_count))
             .chain([replica_status(77, 0)]);
         let status = MetadataStatus {
             replicas: replicas.collect(),

@@ -185,12 +185,12 @@ impl RestoreJob {
                 number: arguments.backup,
                 before_ms: arguments.before,
             },
-            |text| self.session.notice(text),
+            |text| self.session.send_notice(text),
         )?;
         if !arguments.replace {
             self.check_destinations_have_no_metadata()?;
         }
-        let catalogue = &backup_chain.newest().catalogue;
+        let catalogue = &backup_chain.newest_backup().catalogue;
         let open_snapshot: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
             &mut |backup_number, group_snapshot| {
                 Ok(disks.snapshot_reader(backup_number, group_snapshot))
@@ -208,7 +208,7 @@ impl RestoreJob {
                 ),
                 _ => error,
             });
-        let (staged_restore, comparison, mismatch_log_path) = staging_result?;
+        let (staged_restore, disk_comparison, mismatch_log_path) = staging_result?;
         self.install_replicas(staged_restore, arguments.replace)?;
         outln!(
             self.session,
@@ -218,12 +218,17 @@ impl RestoreJob {
             ByteSize(
                 backup_chain
                     .backups()
-                    .map(|backup| backup.catalogue.bytes())
+                    .map(|backup| backup.catalogue.total_bytes())
                     .sum()
             ),
         );
-        print_comparison(&self.session, &comparison, "the backup", &mismatch_log_path);
-        print_key_status(&self.session, &comparison, self.master_keys.as_ref());
+        print_comparison(
+            &self.session,
+            &disk_comparison,
+            "the backup",
+            &mismatch_log_path,
+        );
+        print_key_status(&self.session, &disk_comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
         Ok(())
     }
@@ -259,7 +264,8 @@ impl RestoreJob {
              stop tenfour@meta`)",
         )?;
         let joining_replicas = self.replicas_to_rejoin(&survivor)?;
-        let (disks, survivor_backup_history) = (self.open_disks()?, survivor.backups()?);
+        let (disks, survivor_backup_history) =
+            (self.open_disks()?, survivor.read_backup_catalog()?);
         let backups = disks
             .as_ref()
             .map(|disks| disks.list_backups())
@@ -279,7 +285,7 @@ impl RestoreJob {
             );
         }
         let restore_source = RestoreSource::Replica(&survivor);
-        let (staged_restore, comparison, mismatch_log_path) =
+        let (staged_restore, disk_comparison, mismatch_log_path) =
             self.stage_replicas(restore_source, &joining_replicas, disks.as_ref())?;
         drop(survivor);
         self.install_replicas(staged_restore, true)?;
@@ -296,9 +302,14 @@ impl RestoreJob {
             );
         }
         if disks.is_some() {
-            print_comparison(&self.session, &comparison, "this state", &mismatch_log_path);
+            print_comparison(
+                &self.session,
+                &disk_comparison,
+                "this state",
+                &mismatch_log_path,
+            );
         }
-        print_key_status(&self.session, &comparison, self.master_keys.as_ref());
+        print_key_status(&self.session, &disk_comparison, self.master_keys.as_ref());
         self.session.print(&self.next_steps);
         Ok(())
     }
@@ -323,14 +334,14 @@ impl RestoreJob {
             survivor,
             &Handle::current().block_on(probe_future)?,
         )?;
-        let is_being_restored = |id: &u64, address: &HostPort| {
-            self.replicas_to_build.contains_key(id)
+        let is_being_restored = |replica_id: &u64, address: &HostPort| {
+            self.replicas_to_build.contains_key(replica_id)
                 || self
                     .replicas_to_build
                     .values()
                     .any(|location| location.address == *address)
         };
-        other_members.retain(|id, address| !is_being_restored(id, address));
+        other_members.retain(|replica_id, address| !is_being_restored(replica_id, address));
         Ok(other_members)
     }
 
@@ -348,21 +359,22 @@ impl RestoreJob {
         let mut shards = disks.map(|disks| disks.shards());
         let restore_input = RestoreInput {
             source: restore_source,
-            other_replicas: joining_replicas,
+            other_replica_addresses: joining_replicas,
             used_ids: &used_ids,
-            shards: shards
+            shards_on_disks: shards
                 .as_mut()
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
             on_mismatch: &mut |mismatch| mismatch_log.append(&mismatch),
         };
-        let (staged_restore, comparison) = stage_restore(&self.replicas_to_build, restore_input)?;
-        Ok((staged_restore, comparison, mismatch_log.finish()?))
+        let (staged_restore, disk_comparison) =
+            stage_restore(&self.replicas_to_build, restore_input)?;
+        Ok((staged_restore, disk_comparison, mismatch_log.finish()?))
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
         let (cluster_id, cluster_key) = (
             self.cluster_config.cluster_id()?,
-            self.cluster_config.cluster_key()?,
+            self.cluster_config.read_cluster_key()?,
         );
         let (disks, failures) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
@@ -411,7 +423,7 @@ impl RestoreJob {
     fn check_destinations_have_no_metadata(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas_to_build.values() {
             if !is_vacant(dir)? {
-                self.check_no_metadata_in(dir)?;
+                self.check_only_uninitialized_store(dir)?;
             }
         }
         Ok(())
@@ -419,7 +431,7 @@ impl RestoreJob {
 
     /// Fails unless `dir` holds only an uninitialized store, which is what a replica creates when
     /// it starts without metadata. For a single-machine cluster, always fails.
-    fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
+    fn check_only_uninitialized_store(&self, dir: &Path) -> Result<()> {
         if self.local_cluster_lock.is_none() && is_uninitialised(dir)? {
             Ok(())
         } else {
@@ -439,7 +451,7 @@ impl RestoreJob {
     ) -> Result<()> {
         for dir in staged_restore.occupied_dirs()? {
             if !may_replace_metadata {
-                self.check_no_metadata_in(dir)?;
+                self.check_only_uninitialized_store(dir)?;
             }
             let now_unix_seconds = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)?

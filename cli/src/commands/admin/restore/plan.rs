@@ -31,18 +31,19 @@ pub(super) fn for_local_cluster(
     let cluster_config = read_local_cluster_section(data_dir)?;
     check_running_as_owner(&data_dir.join("cluster.toml"))?;
     let stopped_cluster = StoppedCluster::lock(data_dir)?;
-    let replicas = stopped_cluster
-        .replicas()
-        .into_iter()
-        .map(|(id, address, dir)| {
-            (
-                id,
-                ReplicaLocation {
-                    address: address.into(),
-                    dir,
-                },
-            )
-        });
+    let replicas =
+        stopped_cluster
+            .replica_locations()
+            .into_iter()
+            .map(|(replica_id, address, dir)| {
+                (
+                    replica_id,
+                    ReplicaLocation {
+                        address: address.into(),
+                        dir,
+                    },
+                )
+            });
     let replicas: BTreeMap<_, _> = replicas.collect();
     if arguments.from_replica.is_some() && !arguments.replace {
         ensure_no_intact_majority(replicas.values().map(|location| &*location.dir))?;
@@ -78,29 +79,30 @@ pub(super) async fn for_multi_host_cluster(
     arguments: &RestoreArguments,
     config_path: &Path,
 ) -> Result<RestoreJob> {
-    let mut meta_config: MetaFile =
+    let mut replica_config: MetaFile =
         config::read_process_config(config_path, arguments.host.as_deref())?;
-    meta_config.cluster.add_known_replicas(config_path);
-    meta_config.cluster.apply_to_process();
-    let parse_replica_entry = |(id, address): (&String, &HostPort)| {
-        let id: u64 = id
+    replica_config.cluster.add_known_replicas(config_path);
+    replica_config.cluster.apply_to_process();
+    let parse_replica_entry = |(replica_id_text, address): (&String, &HostPort)| {
+        let replica_id: u64 = replica_id_text
             .parse()
-            .with_context(|| format!("invalid replica id {id:?} in `peers`"))?;
-        Ok((id, address.clone()))
+            .with_context(|| format!("invalid replica id {replica_id_text:?} in `peers`"))?;
+        Ok((replica_id, address.clone()))
     };
-    let configured_replicas = meta_config
+    let configured_replicas = replica_config
         .peers
         .iter()
         .map(parse_replica_entry)
         .collect::<Result<BTreeMap<u64, HostPort>>>()?;
     let own_address = configured_replicas
-        .get(&meta_config.id)
+        .get(&replica_config.id)
         .cloned()
-        .unwrap_or_else(|| meta_config.listen.clone());
-    let (disk_source, topology) = find_disks(arguments, config_path, &meta_config.cluster).await?;
+        .unwrap_or_else(|| replica_config.listen.clone());
+    let (disk_source, topology) =
+        find_disks(arguments, config_path, &replica_config.cluster).await?;
     // Add the addresses from `peers`, so that `probe_replicas` below tries them as well as the
     // replicas' last known addresses.
-    meta_config
+    replica_config
         .cluster
         .metadata
         .extend(configured_replicas.values().cloned());
@@ -120,7 +122,7 @@ pub(super) async fn for_multi_host_cluster(
         .unwrap_or(configured_replicas);
     let mut job = RestoreJob {
         session: session.clone(),
-        cluster_config: meta_config.cluster,
+        cluster_config: replica_config.cluster,
         replicas_to_build: BTreeMap::new(),
         joining_replicas: BTreeMap::new(),
         disk_source,
@@ -137,12 +139,12 @@ pub(super) async fn for_multi_host_cluster(
         std::fs::create_dir_all(output_dir)
             .with_context(|| format!("failed to create {}", output_dir.display()))?;
         let replica_addresses_text = format_replicas(&replica_addresses);
-        let to_location = |(id, address)| {
+        let to_location = |(replica_id, address)| {
             (
-                id,
+                replica_id,
                 ReplicaLocation {
                     address,
-                    dir: output_dir.join(format!("replica-{id}")),
+                    dir: output_dir.join(format!("replica-{replica_id}")),
                 },
             )
         };
@@ -162,8 +164,8 @@ pub(super) async fn for_multi_host_cluster(
              replica in DIR, which you then copy to the replicas' machines"
         );
     }
-    check_running_as_owner(&meta_config.dir)?;
-    require_disk_mounted(&meta_config.dir)?;
+    check_running_as_owner(&replica_config.dir)?;
+    require_disk_mounted(&replica_config.dir)?;
     let source_kind = if arguments.from_replica.is_some() {
         RestoreSourceKind::Replica
     } else {
@@ -176,10 +178,10 @@ pub(super) async fn for_multi_host_cluster(
         source_kind,
     )
     .await?;
-    job.mismatch_log_path = meta_config.dir.with_file_name("restored-metadata.txt");
+    job.mismatch_log_path = replica_config.dir.with_file_name("restored-metadata.txt");
     job.joining_replicas = replica_addresses
         .into_iter()
-        .filter(|(id, address)| *id != meta_config.id && *address != own_address)
+        .filter(|(replica_id, address)| *replica_id != replica_config.id && *address != own_address)
         .collect();
     if arguments.from_replica.is_none() && !job.joining_replicas.is_empty() {
         outln!(
@@ -189,10 +191,10 @@ pub(super) async fn for_multi_host_cluster(
         );
     }
     job.replicas_to_build = BTreeMap::from([(
-        meta_config.id,
+        replica_config.id,
         ReplicaLocation {
             address: own_address,
-            dir: meta_config.dir,
+            dir: replica_config.dir,
         },
     )]);
     job.next_steps =
@@ -230,7 +232,10 @@ async fn find_disks(
         Err(_) if arguments.skip_disks => Vec::new(),
         seeds => seeds?,
     };
-    let (cluster_id, cluster_key) = (cluster_config.cluster_id()?, cluster_config.cluster_key()?);
+    let (cluster_id, cluster_key) = (
+        cluster_config.cluster_id()?,
+        cluster_config.read_cluster_key()?,
+    );
     let discovery = discover_cluster(cluster_id, &cluster_key, seeds)
         .await
         .context("failed to connect to the storage nodes that hold the metadata backups")?;
@@ -300,7 +305,7 @@ fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<No
         return arguments.nodes.iter().map(resolve_node).collect();
     }
     let config_table = read_table(config_path)?;
-    if !SharedConfig::is_shared(&config_table) {
+    if !SharedConfig::is_shared_file(&config_table) {
         bail!(
             "{} lists no nodes; pass the address of at least one with --nodes ADDRESS:PORT,…, or, \
              if no node is running, their disk directories with --targets DIR,…",
@@ -319,7 +324,7 @@ fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<No
         // host's configured address with that port instead.
         let listen_addresses = node_config.listen.iter().map(|address| {
             match address.strip_prefix("auto:").map(str::parse) {
-                Some(Ok(port)) => host.endpoint(port),
+                Some(Ok(port)) => host.address_with_port(port),
                 _ => address.clone(),
             }
         });

@@ -43,8 +43,12 @@ impl MismatchLog {
     /// Appends a line for `mismatch`. A write error does not stop the restore; `finish` reports it.
     pub(super) fn append(&mut self, mismatch: &StripeMismatch) {
         let _ = match mismatch {
-            StripeMismatch::Unreadable(stripe) => writeln!(self.writer, "unreadable {stripe}"),
-            StripeMismatch::NewerThanBackup(stripe) => writeln!(self.writer, "newer {stripe}"),
+            StripeMismatch::Unreadable(stripe_id) => {
+                writeln!(self.writer, "unreadable {stripe_id}")
+            }
+            StripeMismatch::NewerThanBackup(stripe_id) => {
+                writeln!(self.writer, "newer {stripe_id}")
+            }
         };
     }
 
@@ -68,9 +72,9 @@ pub(super) fn print_comparison(
     let ComparisonTotals {
         stripe_count,
         unreadable_stripe_count: unreadable_count,
-        moved_shard_count: moved_shards,
+        moved_shard_count,
         newer_stripe_count: newer_count,
-        newer_bytes,
+        newer_stripe_bytes,
         ..
     } = comparison;
     outln!(
@@ -78,10 +82,10 @@ pub(super) fn print_comparison(
         "the metadata references {stripe_count} stripes; {unreadable_count} of them cannot be read from \
          these disks"
     );
-    if *moved_shards > 0 {
+    if *moved_shard_count > 0 {
         outln!(
             session,
-            "{moved_shards} shards had moved to other disks since {source_name}; their new \
+            "{moved_shard_count} shards had moved to other disks since {source_name}; their new \
              locations were found"
         );
     }
@@ -91,7 +95,7 @@ pub(super) fn print_comparison(
             "{newer_count} stripes (at most {}) were written after {source_name}, and belong to no known \
              object. They stay on the disks, and garbage collection is suspended, until you run \
              `tenfour admin collect resume`",
-            ByteSize(*newer_bytes)
+            ByteSize(*newer_stripe_bytes)
         );
     }
     if unreadable_count + newer_count > 0 {

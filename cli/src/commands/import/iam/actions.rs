@@ -148,7 +148,8 @@ pub(super) fn is_object_action(action: &str) -> bool {
 pub(super) fn actions_matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> ActionSet {
     let mut actions = ActionSet::new();
     for pattern in patterns {
-        actions.extend(all_minio_actions().filter(|action| matches(pattern, action)));
+        actions
+            .extend(all_minio_actions().filter(|action| matches_wildcard_pattern(pattern, action)));
         // In MinIO, `s3:GetObjectVersion` implies `s3:GetObject`, but only if the policy names it
         // literally, not through a wildcard.
         if pattern == "s3:GetObjectVersion" {
@@ -193,7 +194,7 @@ fn implied_by(
 }
 
 /// Matches a pattern with the wildcards `*` and `?` against an ASCII name.
-pub(super) fn matches(pattern: &str, name: &str) -> bool {
+pub(super) fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     // `prefix_matches[n]` is true if the part of the pattern processed so far matches the first `n`
     // bytes of `name`.
     let mut prefix_matches = vec![false; name.len() + 1];
@@ -229,10 +230,16 @@ mod tests {
     #[test]
     fn wildcards_match_as_in_minio() {
         for pattern in ["*", "s3:*", "s3:Get*t", "s3:?etObject", "s3:GetObject**"] {
-            assert!(matches(pattern, "s3:GetObject"), "{pattern}");
+            assert!(
+                matches_wildcard_pattern(pattern, "s3:GetObject"),
+                "{pattern}"
+            );
         }
         for pattern in ["", "s3:Get", "s3:getobject", "s3:GetObject?", "admin:*"] {
-            assert!(!matches(pattern, "s3:GetObject"), "{pattern}");
+            assert!(
+                !matches_wildcard_pattern(pattern, "s3:GetObject"),
+                "{pattern}"
+            );
         }
     }
 }

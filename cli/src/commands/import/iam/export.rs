@@ -93,12 +93,12 @@ impl ServiceAccount {
 
     /// Returns the account's session policy, or `None` if the account inherits all of its parent's
     /// rights. Fails if the account's claims refer to a policy that the export does not contain.
-    pub fn limiting_policy(&self) -> Result<Option<&Value>> {
+    pub fn effective_session_policy(&self) -> Result<Option<&Value>> {
         let Some(policy) = &self.session_policy else {
-            let is_limited = self
+            let claims_own_policy = self
                 .claim("sa-policy")
                 .is_some_and(|kind| kind != "inherited-policy");
-            ensure!(!is_limited, "its policy is missing from the export");
+            ensure!(!claims_own_policy, "its policy is missing from the export");
             return Ok(None);
         };
         // When an account's policy is removed, MinIO stores a policy with an empty version and no
@@ -163,14 +163,14 @@ impl MinioExport {
 
 fn take_and_parse_file<T: DeserializeOwned>(
     files: &mut FileContentsByName,
-    name: &str,
+    file_name: &str,
 ) -> Result<BTreeMap<String, T>> {
-    let bytes = files.remove(name).with_context(|| {
-        format!("the export has no {ASSETS_DIR}/{name}; create it with `mc admin cluster iam export ALIAS`")
+    let bytes = files.remove(file_name).with_context(|| {
+        format!("the export has no {ASSETS_DIR}/{file_name}; create it with `mc admin cluster iam export ALIAS`")
     })?;
     let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     let entries: Option<_> =
-        serde_json::from_slice(json).with_context(|| format!("{name} is invalid"))?;
+        serde_json::from_slice(json).with_context(|| format!("{file_name} is invalid"))?;
     Ok(entries.unwrap_or_default())
 }
 
@@ -200,12 +200,12 @@ fn unzip_export_files(bytes: &[u8]) -> Result<FileContentsByName> {
     let archive = ZipArchive::from_slice(bytes)
         .context("the MinIO IAM export is not a complete ZIP archive")?;
     let (mut files, mut budget_bytes) = (FileContentsByName::new(), EXPORT_BYTES_MAX);
-    let mut headers = archive.entries();
-    while let Some(header) = headers.next_entry()? {
+    let mut entry_headers = archive.entries();
+    while let Some(header) = entry_headers.next_entry()? {
         // A repacked archive may use different directories, or backslashes as separators.
         let path = String::from_utf8_lossy(header.file_path().as_ref()).into_owned();
-        let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
-        if !is_export_file(name) {
+        let file_name = path.rsplit(['/', '\\']).next().unwrap_or_default();
+        if !is_export_file(file_name) {
             continue;
         }
         let entry = archive.get_entry(header.wayfinder())?;
@@ -214,15 +214,15 @@ fn unzip_export_files(bytes: &[u8]) -> Result<FileContentsByName> {
             CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.data())),
             _ => {
                 bail!(
-                    "{name:?} uses a compression method other than Deflate; unpack the archive, and pass the directory"
+                    "{file_name:?} uses a compression method other than Deflate; unpack the archive, and pass the directory"
                 )
             }
         };
         let contents = read_with_budget(entry.verifying_reader(decoder), &mut budget_bytes)
-            .with_context(|| format!("failed to unpack {name:?}"))?;
+            .with_context(|| format!("failed to unpack {file_name:?}"))?;
         ensure!(
-            files.insert(name.to_owned(), contents).is_none(),
-            "the archive contains {name:?} more than once; import one export at a time"
+            files.insert(file_name.to_owned(), contents).is_none(),
+            "the archive contains {file_name:?} more than once; import one export at a time"
         );
     }
     Ok(files)
@@ -237,10 +237,10 @@ fn read_export_dir(dir: &Path) -> Result<FileContentsByName> {
         dir
     })? {
         let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if is_export_file(&name) {
+        let file_name = entry.file_name().to_string_lossy().into_owned();
+        if is_export_file(&file_name) {
             let contents = read_with_budget(File::open(entry.path())?, &mut budget_bytes)?;
-            files.insert(name, contents);
+            files.insert(file_name, contents);
         }
     }
     Ok(files)
@@ -268,10 +268,10 @@ mod tests {
         let empty_files = empty_file_paths.iter().map(|path| (path.as_str(), "null"));
         let mut bytes = Vec::new();
         let mut archive = ZipArchiveWriter::new(&mut bytes);
-        for (path, text) in empty_files.chain(files.iter().copied()) {
+        for (path, contents) in empty_files.chain(files.iter().copied()) {
             let (mut entry, config) = archive.new_file(path).start().unwrap();
             let mut writer = config.wrap(&mut entry);
-            writer.write_all(text.as_bytes()).unwrap();
+            writer.write_all(contents.as_bytes()).unwrap();
             let (_, descriptor) = writer.finish().unwrap();
             entry.finish(descriptor).unwrap();
         }

@@ -11,7 +11,7 @@ mod tests;
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail, ensure};
 use export::MinioExport;
-use plan::{EntryKind, EntryOutcome, Item, Plan};
+use plan::{EntryKind, EntryOutcome, EntryReport, ImportPlan};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
 /// The import commits its changes in batches. No more changes are added to a batch once its IAM
 /// documents and access keys reach this size.
-const BATCH_BYTES: usize = 128 << 10;
+const BATCH_TARGET_BYTES: usize = 128 << 10;
 /// Maximum number of attempts when the import conflicts with concurrent changes to users or
 /// policies.
 const ATTEMPTS_MAX: usize = 10;
@@ -57,24 +57,24 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
         );
     }
     let metadata = session.metadata().await?;
-    let mut entries_created_so_far = BTreeSet::new();
+    let mut created_in_any_attempt = BTreeSet::new();
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let Plan { mut items, steps } =
+        let ImportPlan { mut entries, steps } =
             plan::plan_import(&export, root_user, &config, tenfour_kms::now_s());
-        for item in &mut items {
-            let kind_and_name = (item.kind, item.name.clone());
-            if item.outcome == EntryOutcome::Created {
-                entries_created_so_far.insert(kind_and_name);
-            } else if item.outcome == EntryOutcome::Unchanged
-                && entries_created_so_far.contains(&kind_and_name)
+        for entry in &mut entries {
+            let kind_and_name = (entry.kind, entry.name.clone());
+            if entry.outcome == EntryOutcome::Created {
+                created_in_any_attempt.insert(kind_and_name);
+            } else if entry.outcome == EntryOutcome::Unchanged
+                && created_in_any_attempt.contains(&kind_and_name)
             {
-                item.outcome = EntryOutcome::Created;
+                entry.outcome = EntryOutcome::Created;
             }
         }
-        let revision = config.identities.revision;
-        if arguments.dry_run || try_commit_steps(session, &metadata, revision, steps).await? {
-            return print_report(session, items, arguments.dry_run);
+        let base_revision = config.identities.revision;
+        if arguments.dry_run || try_commit_steps(session, &metadata, base_revision, steps).await? {
+            return print_report(session, entries, arguments.dry_run);
         }
     }
     bail!(
@@ -88,25 +88,26 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();
     while steps.peek().is_some() {
-        let (mut documents, mut put_users, mut batch_bytes) = (BTreeMap::new(), Vec::new(), 0);
-        while let Some(step) = steps.next_if(|_| batch_bytes < BATCH_BYTES) {
-            for (key, text) in step.documents {
-                batch_bytes += text.as_ref().map_or(0, String::len);
+        let (mut documents, mut access_key_records, mut batch_bytes) =
+            (BTreeMap::new(), Vec::new(), 0);
+        while let Some(step) = steps.next_if(|_| batch_bytes < BATCH_TARGET_BYTES) {
+            for (document_key, document_json) in step.documents {
+                batch_bytes += document_json.as_ref().map_or(0, String::len);
                 batch_bytes -= documents
-                    .insert(key, text)
+                    .insert(document_key, document_json)
                     .flatten()
-                    .map_or(0, |old| old.len());
+                    .map_or(0, |replaced_json| replaced_json.len());
             }
             for access_key_record in step.put_users {
                 batch_bytes += access_key_record.access_key.len()
                     + access_key_record.secret_key.len()
                     + access_key_record.display_name.len();
-                put_users.push(access_key_record);
+                access_key_records.push(access_key_record);
             }
         }
         batches.push(IdentityChange {
             documents: documents.into_iter().collect(),
-            put_users,
+            put_users: access_key_records,
             ..IdentityChange::default()
         });
     }
@@ -149,20 +150,22 @@ async fn try_commit_steps(
     Ok(true)
 }
 
-fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<()> {
-    items.sort_by(|left, right| (left.kind, &left.name).cmp(&(right.kind, &right.name)));
+fn print_report(session: &Session, mut entries: Vec<EntryReport>, is_dry_run: bool) -> Result<()> {
+    entries.sort_by(|left, right| (left.kind, &left.name).cmp(&(right.kind, &right.name)));
     let count_entries = |kind: Option<EntryKind>, outcome: EntryOutcome| {
-        let items_of_kind = items
+        let entries_of_kind = entries
             .iter()
             .filter(|item| kind.is_none_or(|kind| item.kind == kind));
-        items_of_kind.filter(|item| item.outcome == outcome).count()
+        entries_of_kind
+            .filter(|item| item.outcome == outcome)
+            .count()
     };
     let outcomes = [
         EntryOutcome::Created,
         EntryOutcome::Unchanged,
         EntryOutcome::Skipped,
     ];
-    let kinds: BTreeSet<EntryKind> = items.iter().map(|item| item.kind).collect();
+    let kinds: BTreeSet<EntryKind> = entries.iter().map(|item| item.kind).collect();
     let format_row = |kind: EntryKind| {
         let counts = outcomes.map(|outcome| count_entries(Some(kind), outcome).to_string());
         [kind_label(kind).to_owned()]
@@ -174,18 +177,18 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     let rows: Vec<Vec<String>> = kinds.into_iter().map(format_row).collect();
     session.print_table(&["kind", created_title, "unchanged", "skipped"], &rows);
     for (title, is_skipped) in [("Differences from MinIO:", false), ("Skipped:", true)] {
-        let mut items_with_notes = items
+        let mut entries_with_notes = entries
             .iter()
             .filter(|item| {
                 (item.outcome == EntryOutcome::Skipped) == is_skipped && !item.notes.is_empty()
             })
             .peekable();
-        if items_with_notes.peek().is_some() {
+        if entries_with_notes.peek().is_some() {
             outln!(session, "\n{title}");
         }
-        for item in items_with_notes {
-            for note in &item.notes {
-                let line = format!("  {} {}: {note}", kind_label(item.kind), item.name);
+        for entry in entries_with_notes {
+            for note in &entry.notes {
+                let line = format!("  {} {}: {note}", kind_label(entry.kind), entry.name);
                 session.print(escape_unprintable(&line));
             }
         }
@@ -196,7 +199,7 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     let [created_count, unchanged_count, skipped_count] =
         outcomes.map(|outcome| count_entries(None, outcome));
     session.set_result(json!({
-        "dry_run": is_dry_run, "created": created_count, "unchanged": unchanged_count, "skipped": skipped_count, "items": items,
+        "dry_run": is_dry_run, "created": created_count, "unchanged": unchanged_count, "skipped": skipped_count, "items": entries,
     }));
     if skipped_count > 0 {
         return Err(CheckFailed.into());

@@ -39,7 +39,7 @@ const USER_NAME_TAG: &str = "minio-user";
 const ADMIN_POLICIES: [&str; 2] = ["consoleAdmin", "diagnostics"];
 /// Claims that only the service accounts of LDAP and OpenID users have.
 const EXTERNAL_IDENTITY_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
-const EXTERNAL_IDENTITY_REASON: &str = "not a built-in MinIO user or group; for LDAP and \
+const EXTERNAL_IDENTITY_SKIP_REASON: &str = "not a built-in MinIO user or group; for LDAP and \
      OpenID identities, create a role with the same policies";
 const SECRET_KEY_LEN_RANGE: std::ops::RangeInclusive<usize> = 8..=1024;
 
@@ -64,7 +64,7 @@ pub(super) enum EntryOutcome {
 
 /// The import result for one entry of the export.
 #[derive(Debug, Serialize)]
-pub(super) struct Item {
+pub(super) struct EntryReport {
     pub kind: EntryKind,
     /// The name in MinIO.
     pub name: String,
@@ -74,8 +74,8 @@ pub(super) struct Item {
 }
 
 #[derive(Default)]
-pub(super) struct Plan {
-    pub items: Vec<Item>,
+pub(super) struct ImportPlan {
+    pub entries: Vec<EntryReport>,
     /// The changes to commit, in order. Each step depends only on earlier ones.
     ///
     /// A step must be committed atomically, so that an access key never exists without the IAM user
@@ -91,14 +91,14 @@ pub(super) fn plan_import(
     root_user: Option<&str>,
     config: &Config,
     now_s: u64,
-) -> Plan {
-    let mut planner = Planner {
+) -> ImportPlan {
+    let mut planner = ImportPlanner {
         export,
         root_user,
         config,
-        directory: iam_directory(config),
+        existing_iam: iam_directory(config),
         now_s,
-        plan: Plan::default(),
+        plan: ImportPlan::default(),
         current_step: IdentityChange::default(),
         reserved_document_keys: BTreeSet::new(),
         policy_arns: BTreeMap::new(),
@@ -109,13 +109,13 @@ pub(super) fn plan_import(
     planner.plan
 }
 
-struct Planner<'a> {
+struct ImportPlanner<'a> {
     export: &'a MinioExport,
     root_user: Option<&'a str>,
     config: &'a Config,
-    directory: Arc<Directory>,
+    existing_iam: Arc<Directory>,
     now_s: u64,
-    plan: Plan,
+    plan: ImportPlan,
     /// The changes for the export entry that is being planned.
     current_step: IdentityChange,
     /// Storage keys of the IAM documents whose names are already taken by earlier entries of the
@@ -138,7 +138,7 @@ enum UserNameSource {
 }
 
 impl UserNameSource {
-    fn translate(self, policy: &Value) -> Result<TranslatedPolicy> {
+    fn translate_policy(self, policy: &Value) -> Result<TranslatedPolicy> {
         match self {
             Self::IamName => policy::translate(policy, "aws:username"),
             Self::PrincipalTag => {
@@ -148,39 +148,42 @@ impl UserNameSource {
     }
 }
 
-impl<'a> Planner<'a> {
+impl<'a> ImportPlanner<'a> {
     fn plan_all_entries(&mut self) {
         let export = self.export;
-        for (name, policy) in &export.policies {
+        for (policy_name, policy) in &export.policies {
             let mut mappings = export
                 .user_mappings
                 .values()
                 .chain(export.group_mappings.values());
-            if !ADMIN_POLICIES.contains(&name.as_str())
+            if !ADMIN_POLICIES.contains(&policy_name.as_str())
                 || mappings.any(|mapping| {
                     mapping
                         .policy_names()
-                        .any(|mapped_name| mapped_name == name)
+                        .any(|mapped_name| mapped_name == policy_name)
                 })
             {
-                self.plan_entry(EntryKind::Policy, name, |planner, notes| {
-                    let translation = UserNameSource::IamName.translate(policy)?;
+                self.plan_entry(EntryKind::Policy, policy_name, |planner, notes| {
+                    let translation = UserNameSource::IamName.translate_policy(policy)?;
                     notes.extend(translation.notes);
-                    let iam_name = planner.reserve_iam_name::<ManagedPolicy>(name, notes);
+                    let iam_name = planner.reserve_iam_name::<ManagedPolicy>(policy_name, notes);
                     let arn = planner.ensure_policy(&iam_name, translation.text)?;
                     planner
                         .policy_arns
-                        .insert((name, UserNameSource::IamName), arn);
+                        .insert((policy_name, UserNameSource::IamName), arn);
                     Ok(())
                 });
             }
         }
-        for (name, group) in &export.groups {
+        for (group_name, group) in &export.groups {
             for member in group.members.iter().flatten() {
-                self.groups_by_user.entry(member).or_default().insert(name);
+                self.groups_by_user
+                    .entry(member)
+                    .or_default()
+                    .insert(group_name);
             }
-            self.plan_entry(EntryKind::Group, name, |planner, notes| {
-                planner.add_group(name, notes)
+            self.plan_entry(EntryKind::Group, group_name, |planner, notes| {
+                planner.add_group(group_name, notes)
             });
         }
         let mut accounts_by_parent: BTreeMap<&str, Vec<_>> = BTreeMap::new();
@@ -189,26 +192,28 @@ impl<'a> Planner<'a> {
             accounts.push((access_key, account));
         }
         let mut add_service_accounts_of =
-            |planner: &mut Self, name: &str, mut parent: Option<User>| {
-                for (access_key, account) in accounts_by_parent.remove(name).unwrap_or_default() {
+            |planner: &mut Self, parent_name: &str, mut parent: Option<User>| {
+                for (access_key, account) in
+                    accounts_by_parent.remove(parent_name).unwrap_or_default()
+                {
                     planner.plan_entry(EntryKind::ServiceAccount, access_key, |planner, notes| {
                         planner.add_service_account(access_key, account, parent.as_mut(), notes)
                     });
                 }
             };
-        for name in export.users.keys() {
-            let user = self.plan_entry(EntryKind::User, name, |planner, notes| {
-                planner.add_user(name, notes)
+        for user_name in export.users.keys() {
+            let user = self.plan_entry(EntryKind::User, user_name, |planner, notes| {
+                planner.add_user(user_name, notes)
             });
-            add_service_accounts_of(self, name, user);
+            add_service_accounts_of(self, user_name, user);
         }
         for account in export.service_accounts.values() {
             add_service_accounts_of(self, &account.parent, None);
         }
-        self.record_unsupported_entries();
+        self.skip_unsupported_entries();
     }
 
-    fn record_unsupported_entries(&mut self) {
+    fn skip_unsupported_entries(&mut self) {
         let export = self.export;
         let user_mappings = export.user_mappings.iter();
         let group_mappings = export.group_mappings.iter();
@@ -218,7 +223,7 @@ impl<'a> Planner<'a> {
             .chain(&export.external_mappings);
         for (name, mapping) in external_mappings {
             self.plan_entry::<()>(EntryKind::Mapping, name, |_, _| {
-                bail!("{EXTERNAL_IDENTITY_REASON} ({})", mapping.policy)
+                bail!("{EXTERNAL_IDENTITY_SKIP_REASON} ({})", mapping.policy)
             });
         }
         for name in &export.unknown_files {
@@ -251,7 +256,7 @@ impl<'a> Planner<'a> {
                 EntryOutcome::Created
             }
         };
-        self.plan.items.push(Item {
+        self.plan.entries.push(EntryReport {
             kind,
             name: name.to_owned(),
             outcome,
@@ -264,9 +269,9 @@ impl<'a> Planner<'a> {
         let iam_name = self.reserve_iam_name::<Group>(name, notes);
         let group = Group {
             entity: self.new_entity("AGPA", &iam_name),
-            rights: self.group_rights(name, UserNameSource::IamName, notes)?,
+            rights: self.translate_group_rights(name, UserNameSource::IamName, notes)?,
         };
-        match self.directory.group(&iam_name) {
+        match self.existing_iam.group(&iam_name) {
             Ok(existing_group) if existing_group.rights == group.rights => {}
             Ok(_) => return Err(conflict_error("group", &iam_name)),
             Err(_) => self.create_document(&group)?,
@@ -276,22 +281,22 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn group_rights(
+    fn translate_group_rights(
         &mut self,
-        name: &str,
+        group_name: &str,
         name_source: UserNameSource,
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let export = self.export;
         let mut rights =
-            self.rights_from_mapping(export.group_mappings.get(name), name_source, notes)?;
-        if export.groups[name].status == Status::Disabled {
+            self.rights_from_mapping(export.group_mappings.get(group_name), name_source, notes)?;
+        if export.groups[group_name].status == Status::Disabled {
             notes.push(format!(
-                "the group {name} is disabled, which in MinIO denies its members all access; \
+                "the group {group_name} is disabled, which in MinIO denies its members all access; \
                  the inline policy `disabled` has the same effect here"
             ));
-            let deny = json!({ "Effect": "Deny", "Action": "*", "Resource": "*" });
-            let text = policy::policy_document(&[deny]);
+            let deny_all = json!({ "Effect": "Deny", "Action": "*", "Resource": "*" });
+            let text = policy::policy_text(&[deny_all]);
             rights.inline.insert("disabled".to_owned(), text);
         }
         Ok(rights)
@@ -304,18 +309,18 @@ impl<'a> Planner<'a> {
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let mut rights = PolicySet::default();
-        for name in mapping.into_iter().flat_map(PolicyMapping::policy_names) {
-            let Some(policy) = self.export.policies.get(name) else {
-                notes.push(format!("its policy {name} does not exist in MinIO"));
+        for policy_name in mapping.into_iter().flat_map(PolicyMapping::policy_names) {
+            let Some(policy) = self.export.policies.get(policy_name) else {
+                notes.push(format!("its policy {policy_name} does not exist in MinIO"));
                 continue;
             };
             let name_source = match policy::uses_user_name(policy) {
                 true => name_source,
                 false => UserNameSource::IamName,
             };
-            let arn = self.policy_arns.get(&(name, name_source));
+            let arn = self.policy_arns.get(&(policy_name, name_source));
             let arn = arn.with_context(|| {
-                format!("depends on policy {name}, which could not be imported")
+                format!("depends on policy {policy_name}, which could not be imported")
             })?;
             rights.attached.insert(arn.clone());
         }
@@ -345,7 +350,7 @@ impl<'a> Planner<'a> {
         notes: &mut Vec<String>,
     ) -> Result<()> {
         let parent_name = account.parent.as_str();
-        let has_claim = |name: &&str| account.claim(name).is_some();
+        let has_claim = |claim_name: &&str| account.claim(claim_name).is_some();
         ensure!(
             !EXTERNAL_IDENTITY_CLAIMS.iter().any(has_claim),
             "its parent user {parent_name} is an LDAP or OpenID user; create an IAM user or a \
@@ -370,17 +375,19 @@ impl<'a> Planner<'a> {
             ));
         }
         let is_enabled = account.status == Status::Enabled && parent_status == Status::Enabled;
-        let (limiting_policy, expires_at_ms) =
-            (account.limiting_policy()?, account.expires_at_ms()?);
+        let (session_policy, expires_at_ms) = (
+            account.effective_session_policy()?,
+            account.expires_at_ms()?,
+        );
         let own_groups = account.groups.iter().flatten().map(String::as_str);
         let parent_groups = self.groups_by_user.get(parent_name);
         let extra_groups: BTreeSet<&str> = own_groups
             .filter(|group| parent_groups.is_none_or(|groups| !groups.contains(group)))
             .collect();
-        let has_parent_rights =
-            limiting_policy.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
+        let has_exactly_parent_rights =
+            session_policy.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
         let is_parent_root = parent.is_none();
-        if let Some(parent) = parent.filter(|_| has_parent_rights) {
+        if let Some(parent) = parent.filter(|_| has_exactly_parent_rights) {
             return self.ensure_access_key(parent, access_key, &account.secret_key, is_enabled);
         }
 
@@ -393,18 +400,21 @@ impl<'a> Planner<'a> {
             );
         }
         if let Some(expires_at_ms) = expires_at_ms {
-            let date = iso_date(expires_at_ms);
-            ensure!(expires_at_ms / 1000 > self.now_s, "it expired at {date}");
-            let deny = json!({
+            let expiry_date = iso_date(expires_at_ms);
+            ensure!(
+                expires_at_ms / 1000 > self.now_s,
+                "it expired at {expiry_date}"
+            );
+            let deny_after_expiry = json!({
                 "Effect": "Deny", "Action": "*", "Resource": "*",
-                "Condition": { "DateGreaterThanEqualsIfExists": { "aws:CurrentTime": date } },
+                "Condition": { "DateGreaterThanEqualsIfExists": { "aws:CurrentTime": expiry_date } },
             });
-            let text = policy::policy_document(&[deny]);
+            let text = policy::policy_text(&[deny_after_expiry]);
             user.rights.inline.insert("expiry".to_owned(), text);
         }
-        if let Some(limiting_policy) = limiting_policy {
+        if let Some(session_policy) = session_policy {
             let translation = UserNameSource::PrincipalTag
-                .translate(limiting_policy)
+                .translate_policy(session_policy)
                 .context("failed to translate its policy")?;
             notes.extend(translation.notes);
             let policy_name = format!("{iam_name}+boundary");
@@ -441,22 +451,28 @@ impl<'a> Planner<'a> {
             let group_mappings = groups
                 .iter()
                 .filter_map(|name| export.group_mappings.get(*name));
-            for name in group_mappings
+            for policy_name in group_mappings
                 .chain(mapping)
                 .flat_map(PolicyMapping::policy_names)
             {
-                self.add_principal_tag_policy(name);
+                self.add_principal_tag_policy(policy_name);
             }
         }
         user.rights = self.rights_from_mapping(mapping, name_source, notes)?;
-        for name in groups {
-            let iam_group_name = self.iam_group_names.get(name).cloned();
-            let iam_group_name = iam_group_name
-                .with_context(|| format!("depends on group {name}, which could not be imported"))?;
+        for group_name in groups {
+            let iam_group_name = self.iam_group_names.get(group_name).cloned();
+            let iam_group_name = iam_group_name.with_context(|| {
+                format!("depends on group {group_name}, which could not be imported")
+            })?;
             // Discard the notes: they are already reported for the group itself.
-            let group_rights_for_user = self.group_rights(name, name_source, &mut Vec::new())?;
+            let group_rights_for_user =
+                self.translate_group_rights(group_name, name_source, &mut Vec::new())?;
             if group_rights_for_user
-                == self.group_rights(name, UserNameSource::IamName, &mut Vec::new())?
+                == self.translate_group_rights(
+                    group_name,
+                    UserNameSource::IamName,
+                    &mut Vec::new(),
+                )?
             {
                 user.groups.insert(iam_group_name);
             } else {
@@ -491,7 +507,7 @@ impl<'a> Planner<'a> {
             self.plan_entry(EntryKind::Policy, &iam_name, |planner, _| {
                 let arn = planner.ensure_policy(
                     &iam_name,
-                    UserNameSource::PrincipalTag.translate(policy)?.text,
+                    UserNameSource::PrincipalTag.translate_policy(policy)?.text,
                 )?;
                 planner
                     .policy_arns
@@ -506,12 +522,12 @@ impl<'a> Planner<'a> {
     /// Fails if the existing user has different rights or lacks `access_key`. If it lacks the key,
     /// either it is an unrelated user or the key was revoked after an earlier import.
     fn reconcile_with_existing_user(&self, user: User, access_key: &str) -> Result<User> {
-        let Ok(existing_user) = self.directory.user(user.name()).cloned() else {
+        let Ok(existing_user) = self.existing_iam.user(user.name()).cloned() else {
             self.check_name_unused(&user)?;
             return Ok(user);
         };
         let name_tag = |user: &User| user.entity.tags.get(USER_NAME_TAG).cloned();
-        let is_same = existing_user.name() == user.name()
+        let matches_planned_user = existing_user.name() == user.name()
             && existing_user.keys.contains_key(access_key)
             && existing_user.owner.is_none()
             && name_tag(&existing_user) == name_tag(&user)
@@ -520,7 +536,7 @@ impl<'a> Planner<'a> {
                 &existing_user.groups,
                 &existing_user.boundary,
             ) == (&user.rights, &user.groups, &user.boundary);
-        is_same
+        matches_planned_user
             .then_some(existing_user)
             .ok_or_else(|| conflict_error("user", user.name()))
     }
@@ -534,10 +550,10 @@ impl<'a> Planner<'a> {
         is_enabled: bool,
     ) -> Result<()> {
         // These characters delimit the access key in signatures.
-        let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"/,=:".contains(&byte);
+        let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"/,=:".contains(&byte);
         ensure!(
             (1..=ACCESS_KEY_BYTES_MAX).contains(&access_key.len())
-                && access_key.bytes().all(is_allowed),
+                && access_key.bytes().all(is_allowed_byte),
             "an access key must be at most {ACCESS_KEY_BYTES_MAX} ASCII characters, and must \
              not contain spaces or any of / , = :"
         );
@@ -588,8 +604,9 @@ impl<'a> Planner<'a> {
             next: 2,
             is_builtin: false,
         };
-        match self.directory.managed_policy(&policy.arn()) {
-            Ok(existing_policy) if existing_policy.text() == policy.text() => {}
+        match self.existing_iam.managed_policy(&policy.arn()) {
+            Ok(existing_policy)
+                if existing_policy.default_version_text() == policy.default_version_text() => {}
             Ok(_) => return Err(conflict_error("policy", name)),
             Err(_) => self.create_document(&policy)?,
         }
@@ -655,15 +672,15 @@ impl<'a> Planner<'a> {
         }
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
         let sanitized_prefix: String = name.chars().take(48).map(replace_invalid).collect();
-        let mut checksum = flate2::Crc::new();
-        checksum.update(name.as_bytes());
-        let mut iam_name = format!("{sanitized_prefix}-{:08x}", checksum.sum());
+        let mut name_crc = flate2::Crc::new();
+        name_crc.update(name.as_bytes());
+        let mut iam_name = format!("{sanitized_prefix}-{:08x}", name_crc.sum());
         while !self
             .reserved_document_keys
             .insert(document_key::<D>(&iam_name))
         {
-            checksum.update(b"-");
-            iam_name = format!("{sanitized_prefix}-{:08x}", checksum.sum());
+            name_crc.update(b"-");
+            iam_name = format!("{sanitized_prefix}-{:08x}", name_crc.sum());
         }
         notes.push(format!("imported under the name {iam_name}"));
         iam_name

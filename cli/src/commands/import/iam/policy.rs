@@ -10,12 +10,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_access::Policy;
-use tenfour_access::condition_keys::{KeyAvailability, availability};
+use tenfour_access::condition_keys::{KeyAvailability, availability_of_key};
 
 const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
 /// The condition keys that hold the requester's user name in MinIO. For a service account, they
 /// hold the name of its parent user.
-const USER_NAME_KEYS: [&str; 2] = ["aws:username", "aws:userid"];
+const USER_NAME_CONDITION_KEYS: [&str; 2] = ["aws:username", "aws:userid"];
 
 pub(super) struct TranslatedPolicy {
     pub text: String,
@@ -139,31 +139,38 @@ pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translate
             first_statement["Sid"] = json!(sid);
         }
         statements.extend(translated_statements);
-        let label_note = |note| {
+        let prefix_with_statement_number = |note| {
             format!(
                 "statement {statement_number} ({:?}): {note}",
                 minio_statement.effect
             )
         };
-        notes.extend(translator.notes.into_iter().map(label_note));
+        notes.extend(
+            translator
+                .notes
+                .into_iter()
+                .map(prefix_with_statement_number),
+        );
     }
     if statements.is_empty() {
         // A policy must have at least one statement, so add one that matches no request.
         statements.push(json!({ "Effect": "Deny", "NotAction": "*", "Resource": "*" }));
     }
-    let text = policy_document(&statements);
+    let text = policy_text(&statements);
     Policy::parse_identity(&text)?;
     Ok(TranslatedPolicy { text, notes })
 }
 
-pub(super) fn policy_document(statements: &[Value]) -> String {
+pub(super) fn policy_text(statements: &[Value]) -> String {
     json!({ "Version": "2012-10-17", "Statement": statements }).to_string()
 }
 
 /// Whether the policy's effect may depend on the user's name.
 pub(super) fn uses_user_name(policy: &Value) -> bool {
     let text = policy.to_string().to_ascii_lowercase();
-    USER_NAME_KEYS.iter().any(|key| text.contains(key))
+    USER_NAME_CONDITION_KEYS
+        .iter()
+        .any(|key| text.contains(key))
 }
 
 struct StatementTranslator<'a> {
@@ -199,16 +206,14 @@ impl StatementTranslator<'_> {
         ) else {
             return Ok(Vec::new());
         };
-        let bucket_arn_patterns = object_resources
+        let bucket_patterns = object_resources
             .patterns
             .iter()
             .filter_map(|arn| bucket_pattern(arn));
-        let bucket_arn_patterns =
-            StatementElement::from_patterns(bucket_arn_patterns, object_resources.is_negated);
+        let bucket_resources =
+            StatementElement::from_patterns(bucket_patterns, object_resources.is_negated);
         let combined_resources = StatementElement::from_patterns(
-            object_resources
-                .patterns
-                .union(&bucket_arn_patterns.patterns),
+            object_resources.patterns.union(&bucket_resources.patterns),
             object_resources.is_negated,
         );
 
@@ -253,7 +258,7 @@ impl StatementTranslator<'_> {
             );
             add_statement(
                 &StatementElement::from_patterns(bucket_actions, false),
-                &bucket_arn_patterns,
+                &bucket_resources,
                 &conditions,
             );
         }
@@ -322,7 +327,7 @@ impl StatementTranslator<'_> {
                 denied_actions.patterns.retain(|action| {
                     !s3_patterns
                         .iter()
-                        .any(|pattern| actions::matches(pattern, action))
+                        .any(|pattern| actions::matches_wildcard_pattern(pattern, action))
                 });
                 denied_actions
                     .patterns
@@ -344,9 +349,10 @@ impl StatementTranslator<'_> {
             .map(String::as_str)
             .collect();
         if !dropped_actions.is_empty() {
-            let list = dropped_actions.join(", ");
-            self.notes
-                .push(format!("left out actions that only MinIO has: {list}"));
+            let dropped_action_list = dropped_actions.join(", ");
+            self.notes.push(format!(
+                "left out actions that only MinIO has: {dropped_action_list}"
+            ));
         }
     }
 
@@ -361,8 +367,8 @@ impl StatementTranslator<'_> {
             let is_valid = |arn: &String| {
                 arn.starts_with(S3_ARN_PREFIX) && parses_as_tenfour_policy(arn, &json!({}))
             };
-            if let Some(translated) = self.translate_variables(arn).filter(is_valid) {
-                resources.patterns.insert(translated);
+            if let Some(translated_arn) = self.translate_variables(arn).filter(is_valid) {
+                resources.patterns.insert(translated_arn);
                 continue;
             }
             let mut add_note = |consequence: &str| {
@@ -403,16 +409,16 @@ impl StatementTranslator<'_> {
                 let translated =
                     self.translate_condition(operator, key, values)
                         .filter(|(key, _)| {
-                            // Both `USER_NAME_KEYS` translate to the same condition key. If an
+                            // Both `USER_NAME_CONDITION_KEYS` translate to the same condition key. If an
                             // operator uses both, treat the second as untranslatable, so that it
                             // does not overwrite the first.
                             conditions
                                 .get(operator)
-                                .is_none_or(|values_by_key| !values_by_key.contains_key(key))
+                                .is_none_or(|existing| !existing.contains_key(key))
                         });
                 if let Some((key, values)) = translated {
-                    let values_by_key = conditions.entry(operator.clone()).or_default();
-                    values_by_key.insert(key, values);
+                    let translated_values_by_key = conditions.entry(operator.clone()).or_default();
+                    translated_values_by_key.insert(key, values);
                     continue;
                 }
                 let consequence = match self.effect {
@@ -438,13 +444,13 @@ impl StatementTranslator<'_> {
     ) -> Option<(String, Value)> {
         let lowercase_key = key.to_ascii_lowercase();
         let is_supplied_by_tenfour = matches!(
-            availability(key),
+            availability_of_key(key),
             Some(KeyAvailability::AnyAction | KeyAvailability::OnlyActions(_))
         );
         // For service accounts, `aws:principaltype` has different values in tenfour than in MinIO.
         let has_same_meaning = (key.starts_with("aws:") || key.starts_with("s3:"))
             && lowercase_key != "aws:principaltype";
-        let key = match USER_NAME_KEYS.contains(&lowercase_key.as_str()) {
+        let key = match USER_NAME_CONDITION_KEYS.contains(&lowercase_key.as_str()) {
             true => self.user_name_key,
             false => (is_supplied_by_tenfour && has_same_meaning).then_some(key)?,
         };
@@ -466,7 +472,7 @@ impl StatementTranslator<'_> {
         let mut translated = parts.next()?.to_owned();
         for part in parts {
             let (key, rest) = part.split_once('}')?;
-            if !USER_NAME_KEYS.contains(&key) {
+            if !USER_NAME_CONDITION_KEYS.contains(&key) {
                 return None;
             }
             translated += &format!("${{{}}}{rest}", self.user_name_key);
@@ -478,7 +484,7 @@ impl StatementTranslator<'_> {
 fn parses_as_tenfour_policy(resource: &str, condition: &Value) -> bool {
     let statement =
         json!({ "Effect": "Deny", "Action": "*", "Resource": resource, "Condition": condition });
-    Policy::parse_identity(&policy_document(&[statement])).is_ok()
+    Policy::parse_identity(&policy_text(&[statement])).is_ok()
 }
 
 /// Splits an ARN at the slash after the bucket name. Slashes inside a `${...}` variable are
@@ -529,21 +535,22 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use tenfour_access::{
-        ApplicablePolicies, Context, NamedPolicy, Principal, PrincipalKind, Request, decide,
+        ApplicablePolicies, ConditionContext, NamedPolicy, Principal, PrincipalKind, Request,
+        authorize_request,
     };
 
     fn build_statement(effect: &str, action: &str, resource: &str) -> Value {
         json!({ "Effect": effect, "Action": [action], "Resource": [format!("{S3_ARN_PREFIX}{resource}")] })
     }
 
-    fn with_element(mut statement: Value, name: &str, value: Value) -> Value {
-        statement[name] = value;
+    fn with_element(mut statement: Value, element_name: &str, value: Value) -> Value {
+        statement[element_name] = value;
         statement
     }
 
-    fn with_negated_element(mut statement: Value, name: &str) -> Value {
-        let value = statement[name].take();
-        with_element(statement, &format!("Not{name}"), value)
+    fn with_negated_element(mut statement: Value, element_name: &str) -> Value {
+        let value = statement[element_name].take();
+        with_element(statement, &format!("Not{element_name}"), value)
     }
 
     fn translate_statements(statements: &[Value]) -> TranslatedPolicy {
@@ -562,16 +569,16 @@ mod tests {
         };
         let principal = Principal {
             kind: PrincipalKind::User,
-            name: Some("alice".to_owned()),
+            user_name: Some("alice".to_owned()),
             ..Principal::anonymous()
         };
         let request = Request {
             principal: &principal,
             action,
             resource: &format!("{S3_ARN_PREFIX}{resource}"),
-            context: &Context::default(),
+            context: &ConditionContext::default(),
         };
-        decide(&policies, &request).is_allowed
+        authorize_request(&policies, &request).is_allowed
     }
 
     #[test]
@@ -579,12 +586,12 @@ mod tests {
         let admin_only = json!({ "Effect": "Allow", "Action": ["admin:*", "kms:*"] });
         let all_but_put =
             with_negated_element(build_statement("Allow", "s3:PutObject", "*"), "Action");
-        for (original, allows_s3) in [
+        for (minio_statement, allows_s3) in [
             (admin_only, false),
             (build_statement("Allow", "*", "*"), true),
             (all_but_put, true),
         ] {
-            let policy = translate_statements(&[original]);
+            let policy = translate_statements(&[minio_statement]);
             assert_eq!(allows(&policy, "s3:GetObject", "data/a"), allows_s3);
             for action in ["iam:CreateUser", "tenfour:UpdateCluster", "kms:Decrypt"] {
                 assert!(!allows(&policy, action, "data"), "{action}");
@@ -619,7 +626,7 @@ mod tests {
     fn untranslatable_allow_is_left_out() {
         let allow = build_statement("Allow", "s3:GetObject", "data/*");
         let condition = json!({ "StringNotEquals": { "jwt:sub": ["guest"] } });
-        for original in [
+        for minio_statement in [
             with_element(allow, "Condition", condition),
             build_statement("Allow", "s3:GetObject", "data/${ldap:user}*"),
             with_negated_element(
@@ -627,7 +634,7 @@ mod tests {
                 "Resource",
             ),
         ] {
-            let policy = translate_statements(&[original]);
+            let policy = translate_statements(&[minio_statement]);
             assert!(!allows(&policy, "s3:GetObject", "data/a"));
             assert_eq!(policy.notes.len(), 1);
         }
@@ -637,7 +644,7 @@ mod tests {
     fn untranslatable_deny_is_widened() {
         let deny = build_statement("Deny", "s3:GetObject", "data/*");
         let condition = json!({ "ForAnyValue:StringEquals": { "aws:groups": ["interns"] } });
-        for original in [
+        for minio_statement in [
             with_element(deny, "Condition", condition),
             build_statement("Deny", "s3:GetObject", "data/${jwt:sub}/*"),
             with_negated_element(
@@ -649,7 +656,8 @@ mod tests {
                 "Resource",
             ),
         ] {
-            let policy = translate_statements(&[build_statement("Allow", "s3:*", "*"), original]);
+            let policy =
+                translate_statements(&[build_statement("Allow", "s3:*", "*"), minio_statement]);
             assert!(!allows(&policy, "s3:GetObject", "data/web-logs"));
             assert!(allows(&policy, "s3:PutObject", "data/web-logs"));
             assert_eq!(policy.notes.len(), 1);
@@ -666,10 +674,10 @@ mod tests {
             // Add an `Allow` for everything, as another policy of the same user might, to check
             // that the `Deny` overrides it.
             let mut policy = translate_statements(&[deny]);
-            let translated: Value = serde_json::from_str(&policy.text).unwrap();
-            let mut statements = translated["Statement"].as_array().unwrap().clone();
+            let policy_json: Value = serde_json::from_str(&policy.text).unwrap();
+            let mut statements = policy_json["Statement"].as_array().unwrap().clone();
             statements.push(build_statement("Allow", "s3:*", "*"));
-            policy.text = policy_document(&statements);
+            policy.text = policy_text(&statements);
             assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
             assert!(allows(&policy, "s3:GetObject", "data/a"));
             assert!(allows(&policy, "s3:PutBucketAcl", "other"));
@@ -691,8 +699,9 @@ mod tests {
     fn text_does_not_depend_on_the_order_of_lists() {
         let translated_text = |actions: [&str; 2], prefixes: [&str; 2]| {
             let condition = json!({ "StringLike": { "s3:prefix": prefixes } });
-            let original = with_element(build_statement("Deny", "", "*"), "Action", json!(actions));
-            translate_statements(&[with_element(original, "Condition", condition)]).text
+            let minio_statement =
+                with_element(build_statement("Deny", "", "*"), "Action", json!(actions));
+            translate_statements(&[with_element(minio_statement, "Condition", condition)]).text
         };
         assert_eq!(
             translated_text(["s3:ListBucket", "s3:Put*"], ["a", "b"]),
@@ -702,11 +711,11 @@ mod tests {
 
     #[test]
     fn statement_with_an_unknown_element_is_rejected() {
-        let original = with_element(
+        let minio_statement = with_element(
             build_statement("Allow", "s3:*", "*"),
             "Principal",
             json!("bob"),
         );
-        assert!(translate(&json!({ "Statement": [original] }), "aws:username").is_err());
+        assert!(translate(&json!({ "Statement": [minio_statement] }), "aws:username").is_err());
     }
 }

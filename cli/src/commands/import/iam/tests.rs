@@ -4,7 +4,7 @@
 use super::*;
 use serde_json::Value;
 use std::sync::Arc;
-use tenfour_access::{ApplicablePolicies, Context, Request, decide};
+use tenfour_access::{ApplicablePolicies, ConditionContext, Request, authorize_request};
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_ops::requester::iam_directory;
 
@@ -35,16 +35,16 @@ fn sample_export() -> Value {
     })
 }
 
-/// Plans the import of `export`, applies it to `config`, and returns the result for each entry.
-fn plan_and_apply(export: &Value, config: &mut Config) -> Vec<Item> {
-    let export = serde_json::from_value(export.clone()).unwrap();
-    let Plan { items, steps } = plan::plan_import(&export, None, config, NOW_S);
+/// Plans the import of `export_json`, applies it to `config`, and returns the result for each entry.
+fn plan_and_apply(export_json: &Value, config: &mut Config) -> Vec<EntryReport> {
+    let export = serde_json::from_value(export_json.clone()).unwrap();
+    let ImportPlan { entries, steps } = plan::plan_import(&export, None, config, NOW_S);
     for batch in merge_into_batches(steps) {
         apply_identity_change(batch, config);
         let directory = iam_directory(config);
         assert!(directory.users().all(|user| user.owner.is_none()));
     }
-    items
+    entries
 }
 
 fn apply_identity_change(change: IdentityChange, config: &mut Config) {
@@ -65,8 +65,8 @@ fn apply_identity_change(change: IdentityChange, config: &mut Config) {
     };
 }
 
-fn names_with_outcome(items: &[Item], outcome: EntryOutcome) -> Vec<&str> {
-    let items = items.iter().filter(|item| item.outcome == outcome);
+fn names_with_outcome(entries: &[EntryReport], outcome: EntryOutcome) -> Vec<&str> {
+    let items = entries.iter().filter(|item| item.outcome == outcome);
     items.map(|item| item.name.as_str()).collect()
 }
 
@@ -77,7 +77,7 @@ fn may_read(config: &Config, access_key: &str, current_time: &str) -> bool {
         permissions_boundary: identity.permissions_boundary.as_deref(),
         ..ApplicablePolicies::default()
     };
-    let mut context = Context::default();
+    let mut context = ConditionContext::default();
     context.add("aws:CurrentTime", current_time);
     let request = Request {
         principal: &identity.principal,
@@ -85,24 +85,27 @@ fn may_read(config: &Config, access_key: &str, current_time: &str) -> bool {
         resource: "arn:aws:s3:::data/a",
         context: &context,
     };
-    decide(&policies, &request).is_allowed
+    authorize_request(&policies, &request).is_allowed
 }
 
 #[test]
 fn repeated_import_adds_only_what_is_new() {
     let (mut export, mut config) = (sample_export(), Config::default());
-    let items = plan_and_apply(&export, &mut config);
+    let entries = plan_and_apply(&export, &mut config);
     assert_eq!(
-        names_with_outcome(&items, EntryOutcome::Created),
+        names_with_outcome(&entries, EntryOutcome::Created),
         ["read", "staff", "alice", "job"]
     );
     export["service_accounts"]["new-job"] = service_account_json("alice");
-    let items = plan_and_apply(&export, &mut config);
+    let entries = plan_and_apply(&export, &mut config);
     assert_eq!(
-        names_with_outcome(&items, EntryOutcome::Created),
+        names_with_outcome(&entries, EntryOutcome::Created),
         ["new-job"]
     );
-    assert_eq!(names_with_outcome(&items, EntryOutcome::Unchanged).len(), 4);
+    assert_eq!(
+        names_with_outcome(&entries, EntryOutcome::Unchanged).len(),
+        4
+    );
     assert_eq!(iam_directory(&config).user("alice").unwrap().keys.len(), 3);
 }
 
@@ -157,12 +160,12 @@ fn existing_users_and_keys_are_not_taken_over() {
     };
     let mut config = Config::default();
     apply_identity_change(change, &mut config);
-    let items = plan_and_apply(
+    let entries = plan_and_apply(
         &json!({ "users": { "admin": minio_user_json(), "bob": minio_user_json() } }),
         &mut config,
     );
     assert_eq!(
-        names_with_outcome(&items, EntryOutcome::Skipped),
+        names_with_outcome(&entries, EntryOutcome::Skipped),
         ["admin", "bob"]
     );
 }
@@ -210,9 +213,9 @@ fn external_identities_and_unusable_keys_are_listed() {
         "group_mappings": { "cn=staff": { "policy": "readwrite" } },
         "external_mappings": { "uid=carol": { "policy": "readonly" } },
     });
-    let items = plan_and_apply(&export, &mut Config::default());
+    let entries = plan_and_apply(&export, &mut Config::default());
     assert_eq!(
-        names_with_outcome(&items, EntryOutcome::Skipped),
+        names_with_outcome(&entries, EntryOutcome::Skipped),
         ["a b", "jörg", "cn=staff", "uid=carol"]
     );
 }
@@ -232,7 +235,7 @@ fn large_export_is_committed_in_bounded_batches() {
     // If an import is interrupted after its first batch, the next import completes it.
     let mut config = Config::default();
     apply_identity_change(batches[0].clone(), &mut config);
-    let items = plan_and_apply(&export, &mut config);
-    assert!(names_with_outcome(&items, EntryOutcome::Skipped).is_empty());
+    let entries = plan_and_apply(&export, &mut config);
+    assert!(names_with_outcome(&entries, EntryOutcome::Skipped).is_empty());
     assert_eq!(config.users.len(), 2002);
 }

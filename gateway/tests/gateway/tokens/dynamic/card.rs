@@ -7,7 +7,7 @@
 
 use super::super::{
     DC_TOKEN, TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http,
-    send_ok, status_code_and_rdma_reply,
+    send_ok, status_error_and_reply,
 };
 use super::CLIENT_PATH_ENV;
 use crate::support::client::{TestRequest, TestResponse};
@@ -45,7 +45,7 @@ async fn start_server(token_config: TokenConfig) -> ModelServer {
         ..token_config
     };
     create_photos_bucket(
-        ModelServer::with_model(
+        ModelServer::start_with_model(
             model,
             HttpConfig {
                 rdma_tokens: token_config,
@@ -83,15 +83,15 @@ impl DcClient {
     fn start(bytes: &[u8], dc_key: &str) -> Self {
         let mut memory_file = NamedTempFile::new().unwrap();
         memory_file.write_all(bytes).unwrap();
-        let mut process = Command::new(std::env::var_os(CLIENT_PATH_ENV).expect(
+        let mut command = Command::new(std::env::var_os(CLIENT_PATH_ENV).expect(
             "TENFOUR_DC_CLIENT is not set; the parent test sets it to the client program's path",
         ));
-        let process = process
+        let command = command
             .arg(memory_file.path())
             .arg(dc_key)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut process = process.spawn().unwrap();
+        let mut process = command.spawn().unwrap();
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut token = String::new();
         stdout.read_line(&mut token).unwrap();
@@ -116,7 +116,7 @@ impl DcClient {
         self.stdout.read_line(&mut line).unwrap();
         let initiator_counts: Vec<u32> = line
             .split_whitespace()
-            .map(|number| number.parse().unwrap())
+            .map(|count_text| count_text.parse().unwrap())
             .collect();
         (initiator_counts[0], initiator_counts[1])
     }
@@ -168,7 +168,7 @@ async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
         .send(server.address)
         .await;
     assert_eq!(
-        status_code_and_rdma_reply(&put_response),
+        status_error_and_reply(&put_response),
         (501, "RDMANotSupported".into(), Some("501")),
         "{token}"
     );
@@ -312,10 +312,7 @@ mod direct {
             async || {
                 let started_at = Instant::now();
                 let response = get_with_token(&wrong_rkey_token).await;
-                assert_eq!(
-                    status_code_and_rdma_reply(&response).1,
-                    "RDMATransferFailed"
-                );
+                assert_eq!(status_error_and_reply(&response).1, "RDMATransferFailed");
                 started_at.elapsed() > DC_WRITE_START_TIMEOUT + DC_WRITE_TIMEOUT
             },
         )
@@ -343,7 +340,7 @@ mod ethernet {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
-    async fn dell_descriptor_headers_are_accepted() {
+    async fn dell_token_headers_are_accepted() {
         let server = start_server(TokenConfig::default()).await;
         for header_name in ["x-rdma-info", "x-amz-meta-rdma-token"] {
             let (sender, receiver) = (
@@ -400,7 +397,7 @@ mod ethernet {
         );
         assert_eq!(receiver.read_memory(), b"world...");
         assert_eq!(
-            status_code_and_rdma_reply(
+            status_error_and_reply(
                 &get_request("/photos/k", &receiver.token)
                     .send(server.address)
                     .await
@@ -432,7 +429,7 @@ mod ethernet {
         let bad_checksum_put =
             rdma_put_request("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(
-            status_code_and_rdma_reply(&bad_checksum_put.send(server.address).await).1,
+            status_error_and_reply(&bad_checksum_put.send(server.address).await).1,
             "BadDigest"
         );
         // If a request has both a body and a token, the body is used.
@@ -481,7 +478,7 @@ mod ethernet {
                 .send(server.address)
                 .await;
             assert_eq!(
-                status_code_and_rdma_reply(&response),
+                status_error_and_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
@@ -499,14 +496,14 @@ mod ethernet {
         for token in [&shifted_token, &wrong_rkey_token, &wrong_dc_target_token] {
             let response = get_request("/photos/k", token).send(server.address).await;
             assert_eq!(
-                status_code_and_rdma_reply(&response),
+                status_error_and_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
         }
         client.send_command("close");
         assert_eq!(
-            status_code_and_rdma_reply(
+            status_error_and_reply(
                 &get_request("/photos/k", &client.token)
                     .send(server.address)
                     .await
@@ -532,7 +529,7 @@ mod ethernet {
         // The client's DC target does not respond if its DC key differs from the gateway's.
         let wrong_key_client = DcClient::start(b"hello", "0x1234");
         assert_eq!(
-            status_code_and_rdma_reply(
+            status_error_and_reply(
                 &rdma_put_request("/photos/k", &wrong_key_client.token)
                     .send(server.address)
                     .await
@@ -586,7 +583,7 @@ mod ethernet {
             rdma_put_request("/photos/k", &token),
             get_request("/photos/large", &token),
         );
-        let stalled_requests = tokio::spawn(async move {
+        let stalled_requests_task = tokio::spawn(async move {
             tokio::join!(stalled_put.send(address), stalled_get.send(address))
         });
         assert_served_over_rdma(
@@ -600,13 +597,13 @@ mod ethernet {
             1 << 20,
         );
         assert!(receiver.read_memory() == pseudo_random_bytes(2, 1 << 20));
-        let (put_response, get_response) = stalled_requests.await.unwrap();
+        let (put_response, get_response) = stalled_requests_task.await.unwrap();
         assert_eq!(
-            status_code_and_rdma_reply(&put_response),
+            status_error_and_reply(&put_response),
             (500, "RDMATransferFailed".into(), None)
         );
         assert_eq!(
-            status_code_and_rdma_reply(&get_response),
+            status_error_and_reply(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
         assert!(
@@ -652,15 +649,15 @@ mod ethernet {
             .map(|i| DcClient::start_with_default_key(&pseudo_random_bytes(i, 700_000)))
             .collect();
         for _ in 0..3 {
-            let puts = clients.iter().enumerate();
-            let puts =
-                puts.map(|(i, client)| rdma_put_request(&format!("/photos/{i}"), &client.token));
-            send_all_ok(&server, puts.collect()).await;
+            let numbered_clients = clients.iter().enumerate();
+            let put_requests = numbered_clients
+                .map(|(i, client)| rdma_put_request(&format!("/photos/{i}"), &client.token));
+            send_all_ok(&server, put_requests.collect()).await;
             // Each client reads its neighbour's object.
             let gets = clients.iter().enumerate();
-            let gets =
+            let get_requests =
                 gets.map(|(i, client)| get_request(&format!("/photos/{}", i ^ 1), &client.token));
-            send_all_ok(&server, gets.collect()).await;
+            send_all_ok(&server, get_requests.collect()).await;
         }
         for (i, client) in clients.into_iter().enumerate() {
             assert!(
@@ -739,7 +736,7 @@ mod without_dc_support {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
-    async fn every_descriptor_is_declined() {
+    async fn every_token_is_declined() {
         let server = start_server(TokenConfig::default()).await;
         assert_declined(&server, DC_TOKEN, "mlx5").await;
         wait_until_idle(&server).await;

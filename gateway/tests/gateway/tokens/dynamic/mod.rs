@@ -39,10 +39,10 @@ fn compile_c(output_path: &Path, compiler_arguments: &[&str]) {
 fn run_with_mock_nic(nic_kind: &str, test_module: &str) {
     let dir = TempDir::new().unwrap();
     let temp_path = |name: &str| -> PathBuf { dir.path().join(name) };
-    let mock_library = temp_path("libmlx5.so.1");
-    let library_path = mock_library.to_str().unwrap();
+    let mock_library_path = temp_path("libmlx5.so.1");
+    let mock_library_arg = mock_library_path.to_str().unwrap();
     compile_c(
-        &mock_library,
+        &mock_library_path,
         &[
             "-fPIC",
             "-shared",
@@ -51,7 +51,7 @@ fn run_with_mock_nic(nic_kind: &str, test_module: &str) {
             "-lpthread",
         ],
     );
-    compile_c(&temp_path("client"), &["client.c", library_path]);
+    compile_c(&temp_path("client"), &["client.c", mock_library_arg]);
     std::fs::write(temp_path("fabric"), "").unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args([
@@ -60,7 +60,7 @@ fn run_with_mock_nic(nic_kind: &str, test_module: &str) {
         &format!("tokens::dynamic::card::{test_module}::"),
     ]);
     command
-        .env("LD_PRELOAD", &mock_library)
+        .env("LD_PRELOAD", &mock_library_path)
         .env("TENFOUR_FABRIC", temp_path("fabric"))
         .env("TENFOUR_CARD", nic_kind);
     let output = command

@@ -33,7 +33,7 @@ pub struct Config {
     /// Cache of values computed from this version of the config.
     #[serde(skip)]
     pub version_cache: Memo,
-    /// The latest results of [`Config::derive`]. Unlike `version_cache`, this cache is shared with
+    /// The latest results of [`Config::get_or_derive`]. Unlike `version_cache`, this cache is shared with
     /// later versions of the config, so that they can update those results incrementally.
     #[serde(skip)]
     pub latest_derived_cache: Arc<Memo>,
@@ -74,7 +74,7 @@ impl ConfigEntry {
         match self {
             Self::KeySlots(..) => ConfigKey::KeySlots,
             Self::Bucket(name, _) => ConfigKey::Bucket(name.clone()),
-            Self::Settings(bucket, _) => ConfigKey::Settings(*bucket),
+            Self::Settings(bucket_id, _) => ConfigKey::Settings(*bucket_id),
             Self::User(access_key, _) => ConfigKey::User(access_key.clone()),
             Self::IamDocument(name, _) => ConfigKey::IamDocument(name.clone()),
         }
@@ -102,8 +102,8 @@ type LatestDerived<T> = Mutex<(Config, Arc<T>)>;
 
 impl Config {
     /// Returns a bucket's settings, or the defaults if it has none.
-    pub fn bucket_settings(&self, bucket: BucketId) -> Arc<BucketSettings> {
-        self.settings.get(&bucket).cloned().unwrap_or_default()
+    pub fn bucket_settings(&self, bucket_id: BucketId) -> Arc<BucketSettings> {
+        self.settings.get(&bucket_id).cloned().unwrap_or_default()
     }
 
     /// Returns this config with a batch applied.
@@ -116,8 +116,8 @@ impl Config {
                     (self.key_slot_owners, self.split_history) = (key_slot_owners, split_history);
                 }
                 ConfigEntry::Bucket(name, bucket) => self.buckets.insert_or_remove(name, bucket),
-                ConfigEntry::Settings(bucket, settings) => {
-                    self.settings.insert_or_remove(bucket, settings);
+                ConfigEntry::Settings(bucket_id, settings) => {
+                    self.settings.insert_or_remove(bucket_id, settings);
                 }
                 ConfigEntry::User(access_key, user) => {
                     self.users.insert_or_remove(access_key, user);
@@ -140,7 +140,7 @@ impl Config {
     /// `update_value` receives the most recently derived value and the config that it came from.
     /// That config may be older or newer than `self`. `update_value` must return the value for
     /// `self`. `T::default()` must be the value for an empty config.
-    pub fn derive<T: Default + Send + Sync + 'static>(
+    pub fn get_or_derive<T: Default + Send + Sync + 'static>(
         &self,
         update_value: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
     ) -> Arc<T> {
@@ -170,22 +170,24 @@ impl Config {
     }
 
     /// Returns the buckets that an access key owns, sorted by name.
-    pub fn buckets_owned_by(&self, owner: &str) -> Vec<&Bucket> {
+    pub fn buckets_owned_by(&self, owner_access_key: &str) -> Vec<&Bucket> {
         let index = self.bucket_index();
-        let names = index
+        let bucket_names = index
             .by_owner
-            .get(owner)
+            .get(owner_access_key)
             .into_iter()
             .flat_map(SharedMap::keys);
-        names.filter_map(|name| self.buckets.get(name)).collect()
+        bucket_names
+            .filter_map(|name| self.buckets.get(name))
+            .collect()
     }
 
     /// Returns the ids of the buckets that have the named settings document, such as `quota`. For
     /// [`BucketSettings::OBJECT_LOCK_DOCUMENT_NAME`], returns the buckets with Object Lock enabled.
     pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
-        let index = self.derive(|index: &Arc<BucketsByDocumentName>, previous_config| {
+        let index = self.get_or_derive(|index: &Arc<BucketsByDocumentName>, previous_config| {
             let mut index = BucketsByDocumentName::clone(index);
-            for (bucket, old_settings, new_settings) in
+            for (bucket_id, old_settings, new_settings) in
                 previous_config.settings.diff(&self.settings)
             {
                 let [old_names, new_names]: [BTreeSet<&str>; 2] =
@@ -196,7 +198,7 @@ impl Config {
                             .collect()
                     });
                 for name in old_names.symmetric_difference(&new_names) {
-                    set_membership(&mut index.0, name, *bucket, new_names.contains(name));
+                    set_membership(&mut index.0, name, *bucket_id, new_names.contains(name));
                 }
             }
             Arc::new(index)
@@ -205,7 +207,7 @@ impl Config {
     }
 
     fn bucket_index(&self) -> Arc<BucketIndex> {
-        self.derive(|index: &Arc<BucketIndex>, previous_config| {
+        self.get_or_derive(|index: &Arc<BucketIndex>, previous_config| {
             let mut index = BucketIndex::clone(index);
             for (name, old_bucket, new_bucket) in previous_config.buckets.diff(&self.buckets) {
                 if let Some(old_bucket) = old_bucket {
@@ -236,13 +238,16 @@ struct BucketIndex {
 #[derive(Clone, Default)]
 struct BucketsByDocumentName(NamedSets<BucketId>);
 
-fn set_membership<T: Ord>(sets: &mut NamedSets<T>, name: &str, member: T, is_member: bool) {
-    let Some(set) = sets.get_mut(name) else {
-        sets.insert_or_remove(name.to_owned(), is_member.then(|| [(member, ())].into()));
+fn set_membership<T: Ord>(sets: &mut NamedSets<T>, set_name: &str, member: T, is_member: bool) {
+    let Some(set) = sets.get_mut(set_name) else {
+        sets.insert_or_remove(
+            set_name.to_owned(),
+            is_member.then(|| [(member, ())].into()),
+        );
         return;
     };
     set.insert_or_remove(member, is_member.then_some(()));
     if set.is_empty() {
-        sets.remove(name);
+        sets.remove(set_name);
     }
 }

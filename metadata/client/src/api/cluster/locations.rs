@@ -9,7 +9,7 @@ use tenfour_types::MetaGroupId;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GroupLocation {
     /// Replica ids of the group's voters.
-    pub replicas: BTreeSet<u64>,
+    pub voter_ids: BTreeSet<u64>,
     /// Index of the membership entry in the group's Raft log that these voters were taken from.
     pub membership_index: u64,
 }
@@ -18,7 +18,7 @@ pub struct GroupLocation {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupMove {
     pub group: MetaGroupId,
-    pub from: u64,
+    pub source_replica: u64,
     pub destination_replica: u64,
     /// Whether the move was cancelled. If so, the destination replica is removed from the group,
     /// unless it has already become a voter.
@@ -41,7 +41,7 @@ impl GroupLocations {
     pub fn may_host(&self, group: MetaGroupId, replica_id: u64) -> bool {
         self.groups
             .get(&group)
-            .is_none_or(|location| location.replicas.contains(&replica_id))
+            .is_none_or(|location| location.voter_ids.contains(&replica_id))
     }
 
     /// Whether the group is known to be hosted only by other replicas, and is not moving to

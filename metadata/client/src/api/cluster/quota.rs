@@ -13,9 +13,9 @@ const QUOTA_DOCUMENT_NAME: &str = "quota";
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quota {
     /// Logical bytes, as uploaded by clients (before erasure coding).
-    pub bytes: Option<u64>,
+    pub max_bytes: Option<u64>,
     /// Number of objects. Each version counts as one object.
-    pub objects: Option<u64>,
+    pub max_objects: Option<u64>,
     /// Number of buckets; applies to users only.
     pub max_buckets: Option<u64>,
 }
@@ -55,8 +55,8 @@ impl Quota {
         {
             let value = value.parse().ok();
             match name {
-                "bytes" => quota.bytes = value,
-                "objects" => quota.objects = value,
+                "bytes" => quota.max_bytes = value,
+                "objects" => quota.max_objects = value,
                 "buckets" => quota.max_buckets = value,
                 _ => {}
             }
@@ -72,8 +72,8 @@ impl Quota {
 impl fmt::Display for Quota {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limits = [
-            ("bytes", self.bytes),
-            ("objects", self.objects),
+            ("bytes", self.max_bytes),
+            ("objects", self.max_objects),
             ("buckets", self.max_buckets),
         ];
         let formatted_limits = limits
@@ -92,12 +92,12 @@ mod tests {
         let quotas = [
             Quota::default(),
             Quota {
-                bytes: Some(u64::MAX),
+                max_bytes: Some(u64::MAX),
                 ..Quota::default()
             },
             Quota {
-                bytes: Some(0),
-                objects: Some(7),
+                max_bytes: Some(0),
+                max_objects: Some(7),
                 max_buckets: Some(2),
             },
         ];
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(
             Quota::parse("objects=7 parts=9 bytes"),
             Quota {
-                objects: Some(7),
+                max_objects: Some(7),
                 ..Quota::default()
             }
         );
@@ -124,7 +124,7 @@ mod tests {
                 .insert(name.to_owned(), text.to_owned());
         }
         let user_quotas: Vec<_> = Quota::user_quotas(&identities)
-            .map(|(key, quota)| (key, quota.to_string()))
+            .map(|(access_key, quota)| (access_key, quota.to_string()))
             .collect();
         assert_eq!(
             user_quotas,

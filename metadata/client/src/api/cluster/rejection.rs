@@ -139,5 +139,5 @@ pub enum ClusterRejection {
         "the node failure tolerance of stripes must be between 1 and {}",
         tenfour_placement::NODE_TOLERANCE_MAX
     )]
-    InvalidNodeLosses,
+    InvalidNodeTolerance,
 }

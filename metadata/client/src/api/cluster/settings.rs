@@ -63,7 +63,7 @@ impl BucketSettings {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ObjectLock {
     /// Applies to versions that are written without explicit retention.
-    pub default: Option<DefaultRetention>,
+    pub default_retention: Option<DefaultRetention>,
 }
 
 /// The default retention of new versions.

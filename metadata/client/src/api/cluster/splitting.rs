@@ -60,7 +60,7 @@ pub struct Split {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SplitStatus {
     /// The split in progress; at most one at a time.
-    pub current: Option<Split>,
+    pub current_split: Option<Split>,
     /// Object count above which a group is split automatically; `None` if automatic splitting is
     /// disabled.
     pub objects_max: Option<u64>,

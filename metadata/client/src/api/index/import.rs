@@ -17,7 +17,7 @@ pub const IMPORT_PROGRESS_GROUP: MetaGroupId = MetaGroupId(1);
 
 /// What this cluster knows about a key of a bucket that is being imported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ImportedKey {
+pub struct KeyImportState {
     /// Whether the key has an import tombstone. If so, its versions in the source store are
     /// ignored.
     pub has_tombstone: bool,
@@ -32,7 +32,7 @@ pub struct ImportedKey {
 /// The response to an `ImportState` query. Both lists are in the order of the query.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ImportState {
-    pub keys: Vec<ImportedKey>,
+    pub keys: Vec<KeyImportState>,
     /// For each prefix, whether a key under it has a tombstone or a noncurrent version.
     pub has_deletions: Vec<bool>,
 }
@@ -45,7 +45,7 @@ pub struct ImportProgress {
     /// Milliseconds since the Unix epoch.
     pub updated_ms: u64,
     /// The scan that counts the source's versions, so that the remaining time can be estimated.
-    pub counted: ImportScan,
+    pub count_scan: ImportScan,
     /// The scan that copies the versions. Its counts include versions that were already in this
     /// cluster, or that failed to copy.
     pub copy_scan: ImportScan,

@@ -16,9 +16,9 @@ pub struct LifecycleScanProgress {
     /// The bucket in which an unfinished scan resumes.
     pub bucket: BucketId,
     /// The key after which the scan resumes; `None` at the start of the bucket.
-    pub after: Option<ObjectKey>,
+    pub after_key: Option<ObjectKey>,
     /// Number of object versions and multipart uploads scanned.
-    pub rows: u64,
+    pub scanned_count: u64,
     /// Number of object versions and multipart uploads that expired and were removed.
     pub removed_count: u64,
 }

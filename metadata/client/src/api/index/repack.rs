@@ -20,5 +20,5 @@ pub struct RepackCandidate {
 pub struct RepackPage {
     pub candidates: Vec<RepackCandidate>,
     /// The key of the last row scanned, after which the next page starts; `None` on the last page.
-    pub after: Option<Vec<u8>>,
+    pub next_cursor: Option<Vec<u8>>,
 }

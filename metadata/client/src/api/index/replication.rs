@@ -36,10 +36,10 @@ impl ReplicationStatus {
     }
 
     pub fn from_headers(headers: &Headers) -> Option<Self> {
-        let name = headers.get(STATUS_HEADER)?;
+        let header_value = headers.get(STATUS_HEADER)?;
         [Self::Pending, Self::Completed, Self::Failed, Self::Replica]
             .into_iter()
-            .find(|status| status.as_str() == name)
+            .find(|status| status.as_str() == header_value)
     }
 
     /// Replaces the status in `headers`.
@@ -125,7 +125,7 @@ pub enum TaskChange {
     Claim {
         /// The expected [`Task::revision`]; `None` when a claim is being renewed.
         revision: Option<u64>,
-        expected: Option<Attempt>,
+        expected_attempt: Option<Attempt>,
         attempt: Attempt,
     },
     /// Records that the destination has the version, with its attributes as of `revision`. If the
@@ -178,7 +178,7 @@ pub struct Task {
 /// A task, and the related version ids at the destination. The ids are recorded only for
 /// destinations that assign their own.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TaskView {
+pub struct TaskWithDestinationIds {
     pub task: Task,
     /// The destination's id for this version.
     pub destination_version_id: Option<String>,
@@ -198,9 +198,9 @@ pub enum TaskState {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskPage {
-    pub tasks: Vec<TaskView>,
+    pub tasks: Vec<TaskWithDestinationIds>,
     /// The cursor of the next page; `None` on the last page.
-    pub next: Option<Vec<u8>>,
+    pub next_cursor: Option<Vec<u8>>,
 }
 
 /// A number of versions, and their total size.

@@ -25,7 +25,7 @@ use tenfour_types::{
 pub struct VersionedIndexResponse {
     /// The latest config version that this metadata group has committed. If it is newer than the
     /// caller's, the caller must authorize the request again.
-    pub config: ConfigVersion,
+    pub config_version: ConfigVersion,
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied_index: u64,
     pub response: IndexResponse,

@@ -12,11 +12,11 @@ pub struct ShapeCounts([u64; DATA_SHARDS]);
 
 impl ShapeCounts {
     pub fn get(&self, shape: Shape) -> u64 {
-        self.0[shape.data_shards() - 1]
+        self.0[shape.data_shard_count() - 1]
     }
 
     pub fn get_mut(&mut self, shape: Shape) -> &mut u64 {
-        &mut self.0[shape.data_shards() - 1]
+        &mut self.0[shape.data_shard_count() - 1]
     }
 
     /// Returns the number of stripes that have more data shards than `shape`.
@@ -39,9 +39,9 @@ impl ShapeCounts {
 pub struct RestripedCopy {
     /// The `Manifest::version` of the data that was copied. The restripe command fails with
     /// `PreconditionFailed` if the manifest has changed since then.
-    pub source: CommandId,
+    pub source_manifest_version: CommandId,
     /// The part number, for a multipart object.
-    pub part: Option<u32>,
+    pub part_number: Option<u32>,
     /// The extents that hold the copied data, in object order.
     pub extents: Vec<Extent>,
     /// The rows of the stripes that `extents` refers to.

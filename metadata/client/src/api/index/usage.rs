@@ -16,12 +16,12 @@ pub struct Usage {
 }
 
 impl Usage {
-    pub const fn object(bytes: u64) -> Self {
+    pub const fn of_object(bytes: u64) -> Self {
         Self { objects: 1, bytes }
     }
 
     /// The usage of uploaded parts, which count as bytes only.
-    pub const fn parts(bytes: u64) -> Self {
+    pub const fn of_parts(bytes: u64) -> Self {
         Self { objects: 0, bytes }
     }
 
@@ -43,8 +43,8 @@ impl Usage {
 /// A metadata group's share of a bucket's quota. A field is `None` if it has no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QuotaShare {
-    pub objects: Option<u64>,
-    pub bytes: Option<u64>,
+    pub max_objects: Option<u64>,
+    pub max_bytes: Option<u64>,
 }
 
 /// A bucket's usage and quota share in one group.

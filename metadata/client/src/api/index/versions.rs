@@ -29,7 +29,7 @@ pub struct NewVersion {
 /// Conditions for deleting a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DeleteConditions {
-    pub object: Precondition,
+    pub precondition: Precondition,
     /// Required modification time, in seconds since the Unix epoch.
     pub modified_s: Option<u64>,
     pub size: Option<u64>,
@@ -74,13 +74,13 @@ pub struct EventNotification {
     pub kind: EventKind,
     /// The requester's access key; empty if the cluster made the change itself.
     pub user: String,
-    pub address: String,
+    pub client_address: String,
     pub request_id: String,
     /// Milliseconds since the Unix epoch.
     pub timestamp_ms: u64,
     /// The bucket's name, stored because the bucket may be deleted before delivery.
-    pub bucket: String,
-    pub owner: String,
+    pub bucket_name: String,
+    pub bucket_owner: String,
     /// Id of the notification rule that matched.
     pub rule_id: String,
     /// Name of the notification target, which is configured on the gateways.
@@ -170,7 +170,7 @@ pub struct VersionPage {
     /// Versions and common prefixes.
     pub entries: Vec<VersionListEntry>,
     /// Whether more entries follow the last one.
-    pub is_truncated: bool,
+    pub has_more: bool,
 }
 
 /// One entry of a version listing.
@@ -202,7 +202,7 @@ pub struct VersionEntry {
     pub modified_ms: u64,
     pub checksums: Vec<ChecksumKind>,
     /// The command that created the version.
-    pub version: CommandId,
+    pub command_id: CommandId,
     /// The version's attributes. Grants are omitted, and tags are included only if they were
     /// requested.
     pub attributes: Attributes,

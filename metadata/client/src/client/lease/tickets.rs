@@ -31,14 +31,14 @@ impl CommandTicket {
     fn release_id(&self) {
         let mut state = self.lease.inner.state.lock();
         state.command_numbers.release(self.id.sequence);
-        state.has_new_decisions = true;
+        state.has_newly_finished_operations = true;
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StripeTicketState {
     /// No commit that references the stripe has been sent.
-    Open,
+    CommitNotSent,
     /// A commit was sent, and its outcome is not known yet.
     CommitSent,
     Released,
@@ -59,14 +59,14 @@ impl StripeTicket {
     }
     /// Returns another ticket for the same stripe, for use by a further command. The stripe is
     /// decided once all its tickets are decided. Must be called before this ticket is decided.
-    pub fn share(&self) -> Self {
+    pub fn clone_for_another_command(&self) -> Self {
         let mut state = self.lease.inner.state.lock();
-        state.stripes.add_ref(self.id.counter);
+        state.stripe_numbers.add_ref(self.id.counter);
         drop(state);
         Self {
             id: self.id,
             lease: self.lease.clone(),
-            state: StripeTicketState::Open,
+            state: StripeTicketState::CommitNotSent,
         }
     }
     /// Call this before sending a commit that references the stripe. From then on, dropping the
@@ -78,7 +78,7 @@ impl StripeTicket {
     /// resent. The stripe may then be used in another commit, or abandoned by dropping the ticket.
     /// Call this only after a reply, never after [`crate::client::MetadataError::OutcomeUnknown`].
     pub fn mark_commit_rejected(&mut self) {
-        self.state = StripeTicketState::Open;
+        self.state = StripeTicketState::CommitNotSent;
     }
     pub fn mark_committed(mut self) {
         self.release_id();
@@ -90,14 +90,14 @@ impl StripeTicket {
     fn release_id(&mut self) {
         self.state = StripeTicketState::Released;
         let mut state = self.lease.inner.state.lock();
-        state.stripes.release(self.id.counter);
-        state.has_new_decisions = true;
+        state.stripe_numbers.release(self.id.counter);
+        state.has_newly_finished_operations = true;
     }
 }
 
 impl Drop for StripeTicket {
     fn drop(&mut self) {
-        if self.state == StripeTicketState::Open {
+        if self.state == StripeTicketState::CommitNotSent {
             self.release_id();
         }
     }
@@ -106,7 +106,7 @@ impl Drop for StripeTicket {
 /// Keeps the object data that a metadata lookup returned from being freed, until it is dropped.
 #[must_use]
 pub struct ReadTicket {
-    pub(super) number: u64,
+    pub(super) read_number: u64,
     pub(super) group: MetaGroupId,
     pub(super) pinned_log_index: u64,
     pub(super) lease: Lease,
@@ -135,17 +135,17 @@ impl Clone for ReadTicket {
     /// to a new group. The new group retains old data only for reads that started before the split.
     fn clone(&self) -> Self {
         let Self {
-            number,
+            read_number,
             group,
             pinned_log_index: log_index,
             lease,
         } = self;
         let mut state = lease.inner.state.lock();
-        state.read_numbers.add_ref(*number);
+        state.read_numbers.add_ref(*read_number);
         state.group_state_mut(*group).pin(*log_index);
         drop(state);
         Self {
-            number: *number,
+            read_number: *read_number,
             group: *group,
             pinned_log_index: *log_index,
             lease: lease.clone(),
@@ -156,10 +156,10 @@ impl Clone for ReadTicket {
 impl Drop for ReadTicket {
     fn drop(&mut self) {
         let mut state = self.lease.inner.state.lock();
-        state.read_numbers.release(self.number);
+        state.read_numbers.release(self.read_number);
         state
             .group_state_mut(self.group)
             .unpin(self.pinned_log_index);
-        state.has_new_decisions = true;
+        state.has_newly_finished_operations = true;
     }
 }

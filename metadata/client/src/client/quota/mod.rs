@@ -41,7 +41,7 @@ pub enum QuotaCheck {
 
 /// A bucket's quota share and usage in each group.
 struct QuotaAllocation {
-    groups: Vec<(MetaGroupId, BucketUsage)>,
+    usage_by_group: Vec<(MetaGroupId, BucketUsage)>,
     /// The highest revision of the shares that any group reports. Each reallocation increments it.
     revision: u64,
     /// Whether all groups have that revision.
@@ -55,31 +55,31 @@ impl QuotaAllocation {
         };
         let usage_by_group: Vec<(MetaGroupId, BucketUsage)> =
             responses.into_iter().map(first_usage).collect();
-        let revision = usage_by_group
+        let share_revision = usage_by_group
             .iter()
             .map(|(_, usage)| usage.share_revision)
             .max()
             .unwrap_or(0);
         let is_converged = usage_by_group
             .iter()
-            .all(|(_, usage)| usage.share_revision == revision);
+            .all(|(_, usage)| usage.share_revision == share_revision);
         Self {
-            groups: usage_by_group,
-            revision,
+            usage_by_group,
+            revision: share_revision,
             is_converged,
         }
     }
 }
 
 impl Metadata {
-    /// Returns the usage of each bucket, in the order of `buckets`, or `None` while any group is
+    /// Returns the usage of each bucket, in the order of `bucket_ids`, or `None` while any group is
     /// still counting its usage.
     pub async fn bucket_usages(
         &self,
-        buckets: &[BucketId],
+        bucket_ids: &[BucketId],
     ) -> Result<Option<Vec<Usage>>, MetadataError> {
-        let mut totals = Vec::with_capacity(buckets.len());
-        for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
+        let mut bucket_totals = Vec::with_capacity(bucket_ids.len());
+        for batch in bucket_ids.chunks(USAGE_BUCKETS_MAX) {
             let Some(usages_by_group) = self.query_usage_by_group(batch).await? else {
                 return Ok(None);
             };
@@ -91,24 +91,28 @@ impl Metadata {
                     sum.saturating_add(usage.used)
                 })
             };
-            totals.extend((0..batch.len()).map(total_for_bucket));
+            bucket_totals.extend((0..batch.len()).map(total_for_bucket));
         }
-        Ok(Some(totals))
+        Ok(Some(bucket_totals))
     }
 
     async fn query_usage_by_group(
         &self,
-        buckets: &[BucketId],
+        bucket_ids: &[BucketId],
     ) -> Result<Option<Vec<(MetaGroupId, Vec<BucketUsage>)>>, MetadataError> {
         let query = IndexQuery::Usage {
-            buckets: buckets.to_vec(),
+            buckets: bucket_ids.to_vec(),
         };
         let extract_usage =
             |(group, response): (MetaGroupId, VersionedIndexResponse)| match response.response {
                 IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
                 _ => Err(invalid_response_error()),
             };
-        let usage_results = self.query_all(&query).await?.into_iter().map(extract_usage);
+        let usage_results = self
+            .query_all_groups(&query)
+            .await?
+            .into_iter()
+            .map(extract_usage);
         let group_usages = usage_results.collect::<Result<Vec<_>, MetadataError>>()?;
         Ok(group_usages.into_iter().collect())
     }
@@ -117,11 +121,11 @@ impl Metadata {
     /// `None` while the bucket's usage is still being counted.
     async fn latest_allocation(
         &self,
-        bucket: BucketId,
+        bucket_id: BucketId,
     ) -> Result<Option<QuotaAllocation>, MetadataError> {
         let mut total_backoff = Duration::ZERO;
         loop {
-            let Some(usages_by_group) = self.query_usage_by_group(&[bucket]).await? else {
+            let Some(usages_by_group) = self.query_usage_by_group(&[bucket_id]).await? else {
                 return Ok(None);
             };
             let allocation = QuotaAllocation::new(usages_by_group);
@@ -142,65 +146,72 @@ impl Metadata {
     /// replaces `quota`.
     pub async fn allocate_quota(
         &self,
-        bucket: BucketId,
+        bucket_id: BucketId,
         mut quota: Quota,
         extra_demand: Option<(MetaGroupId, Usage)>,
     ) -> Result<QuotaCheck, MetadataError> {
         let (requesting_group, extra_usage_needed) = extra_demand.unwrap_or_default();
         for _ in 0..ALLOCATION_STEPS_MAX {
-            let Some(allocation) = self.latest_allocation(bucket).await? else {
+            let Some(allocation) = self.latest_allocation(bucket_id).await? else {
                 return Ok(QuotaCheck::NotCounted);
             };
             let QuotaAllocation {
-                groups,
-                revision,
+                usage_by_group,
+                revision: share_revision,
                 is_converged,
             } = allocation;
             if !is_converged {
                 // The groups disagree about the shares. Reset all shares to zero, the only value
                 // that is safe without knowing the other groups' shares.
                 let empty_share = QuotaShare {
-                    objects: Some(0),
-                    bytes: Some(0),
+                    max_objects: Some(0),
+                    max_bytes: Some(0),
                 };
-                let shares = groups
+                let shares = usage_by_group
                     .iter()
                     .map(|(group, _)| (*group, empty_share))
                     .collect();
-                self.commit_allocation(bucket, &mut quota, revision, shares)
+                self.commit_allocation(bucket_id, &mut quota, share_revision, shares)
                     .await?;
                 continue;
             }
-            let total_usage = groups.iter().fold(Usage::default(), |sum, (_, usage)| {
-                sum.saturating_add(usage.used)
-            });
-            let requesting_group_index = groups
+            let total_usage = usage_by_group
+                .iter()
+                .fold(Usage::default(), |sum, (_, usage)| {
+                    sum.saturating_add(usage.used)
+                });
+            let requesting_group_index = usage_by_group
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
-            let next_step_for_resource =
-                |quota, select_resource: fn(&BucketUsage) -> UsageAndShare, needed_amount| {
-                    let group_quotas: Vec<UsageAndShare> = groups
-                        .iter()
-                        .map(|(_, usage)| select_resource(usage))
-                        .collect();
-                    plan::next_step(
-                        quota,
-                        &group_quotas,
-                        (requesting_group_index, needed_amount),
-                    )
-                };
+            let next_step_for_resource = |resource_limit,
+                                          select_resource: fn(&BucketUsage) -> UsageAndShare,
+                                          needed_amount| {
+                let group_quotas: Vec<UsageAndShare> = usage_by_group
+                    .iter()
+                    .map(|(_, usage)| select_resource(usage))
+                    .collect();
+                plan::next_step(
+                    resource_limit,
+                    &group_quotas,
+                    (requesting_group_index, needed_amount),
+                )
+            };
             let select_objects = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.objects,
-                share: usage.share.objects,
+                share: usage.share.max_objects,
             };
             let select_bytes = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.bytes,
-                share: usage.share.bytes,
+                share: usage.share.max_bytes,
             };
             let steps = (
-                next_step_for_resource(quota.objects, select_objects, extra_usage_needed.objects),
-                next_step_for_resource(quota.bytes, select_bytes, extra_usage_needed.bytes),
+                next_step_for_resource(
+                    quota.max_objects,
+                    select_objects,
+                    extra_usage_needed.objects,
+                ),
+                next_step_for_resource(quota.max_bytes, select_bytes, extra_usage_needed.bytes),
             );
             let (objects_step, bytes_step) = match steps {
                 (AllocationStep::InsufficientQuota, _) | (_, AllocationStep::InsufficientQuota) => {
@@ -211,24 +222,30 @@ impl Metadata {
                 }
                 steps => steps,
             };
-            let share_after_step =
-                |step: &AllocationStep, index: usize, current_share: Option<u64>| match step {
-                    AllocationStep::SetShares(shares) => shares.get(index).copied().flatten(),
+            let share_after_step = |step: &AllocationStep,
+                                    group_index: usize,
+                                    current_share: Option<u64>| {
+                match step {
+                    AllocationStep::SetShares(shares) => shares.get(group_index).copied().flatten(),
                     AllocationStep::Settled | AllocationStep::InsufficientQuota => current_share,
-                };
-            let shares = groups.iter().enumerate().map(|(index, (group, usage))| {
-                let QuotaShare {
-                    objects: objects_share,
-                    bytes: bytes_share,
-                } = usage.share;
-                let share = QuotaShare {
-                    objects: share_after_step(&objects_step, index, objects_share),
-                    bytes: share_after_step(&bytes_step, index, bytes_share),
-                };
-                (*group, share)
-            });
+                }
+            };
+            let shares = usage_by_group
+                .iter()
+                .enumerate()
+                .map(|(group_index, (group, usage))| {
+                    let QuotaShare {
+                        max_objects: objects_share,
+                        max_bytes: bytes_share,
+                    } = usage.share;
+                    let share = QuotaShare {
+                        max_objects: share_after_step(&objects_step, group_index, objects_share),
+                        max_bytes: share_after_step(&bytes_step, group_index, bytes_share),
+                    };
+                    (*group, share)
+                });
             if !self
-                .commit_allocation(bucket, &mut quota, revision, shares.collect())
+                .commit_allocation(bucket_id, &mut quota, share_revision, shares.collect())
                 .await?
             {
                 return Ok(QuotaCheck::Available(total_usage));
@@ -248,14 +265,14 @@ impl Metadata {
         &self,
         bucket: BucketId,
         quota: &mut Quota,
-        revision: u64,
+        expected_revision: u64,
         shares: Vec<(MetaGroupId, QuotaShare)>,
     ) -> Result<bool, MetadataError> {
         match self
             .cluster_command(ClusterCommand::DistributeQuota {
                 bucket,
                 quota: *quota,
-                revision,
+                expected_revision,
                 shares,
             })
             .await?

@@ -31,34 +31,38 @@ fn saturating_sum(values: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// Returns the next step towards a state in which one group can store `requested_amount` more
-/// objects or bytes. `requesting_group_index` is that group's position in `groups`.
+/// objects or bytes. `requesting_group_index` is that group's position in `group_quotas`.
 pub(super) fn next_step(
     quota: Option<u64>,
-    groups: &[UsageAndShare],
+    group_quotas: &[UsageAndShare],
     (requesting_group_index, requested_amount): (usize, u64),
 ) -> AllocationStep {
     let Some(quota) = quota else {
-        let is_unlimited = groups.iter().all(|group_quota| group_quota.share.is_none());
+        let is_unlimited = group_quotas
+            .iter()
+            .all(|group_quota| group_quota.share.is_none());
         return if is_unlimited {
             AllocationStep::Settled
         } else {
-            AllocationStep::SetShares(vec![None; groups.len()])
+            AllocationStep::SetShares(vec![None; group_quotas.len()])
         };
     };
     let unused_quota = quota.saturating_sub(saturating_sum(
-        groups.iter().map(|group_quota| group_quota.used),
+        group_quotas.iter().map(|group_quota| group_quota.used),
     ));
     if requested_amount > unused_quota {
         return AllocationStep::InsufficientQuota;
     }
-    let group_count = groups.len().max(1) as u64;
-    let all_groups_have_shares = groups.iter().all(|group_quota| group_quota.share.is_some());
+    let group_count = group_quotas.len().max(1) as u64;
+    let all_groups_have_shares = group_quotas
+        .iter()
+        .all(|group_quota| group_quota.share.is_some());
     let capacity_of =
         |group_quota: &UsageAndShare| group_quota.share.unwrap_or(0).max(group_quota.used);
     let unallocated_quota = quota
-        .checked_sub(saturating_sum(groups.iter().map(capacity_of)))
+        .checked_sub(saturating_sum(group_quotas.iter().map(capacity_of)))
         .filter(|_| all_groups_have_shares);
-    let headroom = groups
+    let headroom = group_quotas
         .get(requesting_group_index)
         .map_or(u64::MAX, |group_quota| {
             capacity_of(group_quota) - group_quota.used
@@ -66,7 +70,7 @@ pub(super) fn next_step(
     let shortfall = requested_amount.saturating_sub(headroom);
     let set_shares_step = |share_for: &dyn Fn(usize, &UsageAndShare) -> u64| {
         AllocationStep::SetShares(
-            groups
+            group_quotas
                 .iter()
                 .enumerate()
                 .map(|(index, group_quota)| Some(share_for(index, group_quota)))
@@ -92,7 +96,7 @@ pub(super) fn next_step(
         }
         // The quota is used up, so no group may store more.
         None if unused_quota == 0
-            && groups
+            && group_quotas
                 .iter()
                 .all(|group_quota| group_quota.share == Some(0)) =>
         {
@@ -132,73 +136,79 @@ mod tests {
     /// needs. Returns the number of steps, and whether the request was satisfied.
     fn run_until_settled(
         quota: Option<u64>,
-        groups: &mut [UsageAndShare],
+        group_quotas: &mut [UsageAndShare],
         request: (usize, u64),
     ) -> (usize, bool) {
         for step_count in 0..5 {
-            match next_step(quota, groups, request) {
+            match next_step(quota, group_quotas, request) {
                 AllocationStep::Settled => return (step_count, true),
                 AllocationStep::InsufficientQuota => return (step_count, false),
                 AllocationStep::SetShares(shares) => {
-                    groups
+                    group_quotas
                         .iter_mut()
                         .zip(shares)
                         .for_each(|(group_quota, share)| group_quota.share = share);
                 }
             }
         }
-        panic!("the allocation does not converge: {groups:?}");
+        panic!("the allocation does not converge: {group_quotas:?}");
     }
 
     #[test]
     fn one_group_can_get_all_remaining_quota() {
-        let mut groups = [UsageAndShare::default(); 4];
-        assert_eq!(run_until_settled(Some(100), &mut groups, (0, 0)), (1, true));
-        assert_eq!(groups.map(|part| part.share), [Some(25); 4]);
-        groups[1].used = 10;
+        let mut group_quotas = [UsageAndShare::default(); 4];
         assert_eq!(
-            run_until_settled(Some(100), &mut groups, (2, 90)),
+            run_until_settled(Some(100), &mut group_quotas, (0, 0)),
+            (1, true)
+        );
+        assert_eq!(group_quotas.map(|part| part.share), [Some(25); 4]);
+        group_quotas[1].used = 10;
+        assert_eq!(
+            run_until_settled(Some(100), &mut group_quotas, (2, 90)),
             (2, true),
             "expected two steps, because the other groups' shares must be lowered first"
         );
         assert_eq!(
-            groups.map(|part| part.share),
+            group_quotas.map(|part| part.share),
             [Some(0), Some(10), Some(90), Some(0)]
         );
         assert_eq!(
-            run_until_settled(Some(100), &mut groups, (2, 91)),
+            run_until_settled(Some(100), &mut group_quotas, (2, 91)),
             (0, false)
         );
         assert_eq!(
-            run_until_settled(Some(200), &mut groups, (0, 20)),
+            run_until_settled(Some(200), &mut group_quotas, (0, 20)),
             (1, true),
             "a raised quota should be allocated in one step"
         );
         assert_eq!(
-            run_until_settled(None, &mut groups, (0, u64::MAX)),
+            run_until_settled(None, &mut group_quotas, (0, u64::MAX)),
             (1, true)
         );
-        assert_eq!(groups.map(|part| part.share), [None; 4]);
+        assert_eq!(group_quotas.map(|part| part.share), [None; 4]);
     }
 
     #[test]
     fn over_quota_bucket_rejects_writes_until_usage_drops() {
-        let mut groups = [UsageAndShare {
+        let mut group_quotas = [UsageAndShare {
             used: 60,
             share: None,
         }; 2];
-        assert_eq!(run_until_settled(Some(100), &mut groups, (0, 0)), (1, true));
         assert_eq!(
-            run_until_settled(Some(100), &mut groups, (0, 1)),
-            (0, false)
-        );
-        groups[1].used = 30;
-        assert_eq!(groups.map(|part| part.share), [Some(0); 2]);
-        assert_eq!(
-            run_until_settled(Some(100), &mut groups, (1, 10)),
+            run_until_settled(Some(100), &mut group_quotas, (0, 0)),
             (1, true)
         );
-        assert_eq!(groups.map(|part| part.share), [Some(60), Some(40)]);
+        assert_eq!(
+            run_until_settled(Some(100), &mut group_quotas, (0, 1)),
+            (0, false)
+        );
+        group_quotas[1].used = 30;
+        assert_eq!(group_quotas.map(|part| part.share), [Some(0); 2]);
+        assert_eq!(
+            run_until_settled(Some(100), &mut group_quotas, (1, 10)),
+            (1, true)
+        );
+        assert_eq!(group_quotas.map(|part| part.share), [Some(60), Some(40)]);
     }
 
     #[derive(Clone, Debug)]
@@ -223,8 +233,8 @@ mod tests {
     }
 
     /// Applies a write only if it fits into the group's share, as the metadata service does.
-    fn write_if_within_share(groups: &mut [UsageAndShare], group_index: usize, bytes: u64) {
-        let group_quota = &mut groups[group_index];
+    fn write_if_within_share(group_quotas: &mut [UsageAndShare], group_index: usize, bytes: u64) {
+        let group_quota = &mut group_quotas[group_index];
         if group_quota
             .share
             .is_none_or(|share| group_quota.used + bytes <= share)

@@ -83,16 +83,16 @@ impl GroupLiveness {
         let last_quorum = self.last_read_index_quorum.lock().clone();
         let (preferred_peers, mut other_peers): (Vec<_>, Vec<_>) =
             peers.iter().partition(|(id, _)| last_quorum.contains(id));
-        let mut probes = FuturesUnordered::new();
+        let mut pending_probes = FuturesUnordered::new();
         for (id, link) in preferred_peers {
-            probes.push(self.probe_follower(vote, *id, link));
+            pending_probes.push(self.probe_follower(vote, *id, link));
         }
         let mut confirmed_ids = BTreeSet::from([own_id]);
         while !has_majority(membership, |id| confirmed_ids.contains(id)) {
             let response = if other_peers.is_empty() {
-                probes.next().await
+                pending_probes.next().await
             } else {
-                let response = timeout(PROBE_HEDGE_DELAY.scaled(), probes.next()).await;
+                let response = timeout(PROBE_HEDGE_DELAY.scaled(), pending_probes.next()).await;
                 response.unwrap_or(None)
             };
             match response {
@@ -102,7 +102,7 @@ impl GroupLiveness {
                 None if other_peers.is_empty() => return false,
                 _ => {
                     for (id, link) in other_peers.drain(..) {
-                        probes.push(self.probe_follower(vote, *id, link));
+                        pending_probes.push(self.probe_follower(vote, *id, link));
                     }
                 }
             }

@@ -24,12 +24,12 @@ fn load_backfill_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgr
 }
 
 /// Whether all rows of the leaving keys have been counted.
-pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::All))
+pub(in crate::state::index) fn is_backfill_complete(table: &dyn Table) -> Result<bool, TableError> {
+    Ok(load_backfill_progress(table)? == Some(UsageBackfillProgress::Complete))
 }
 
 /// Starts counting the usage of the leaving keys, from zero.
-pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), TableError> {
+pub(in crate::state::index) fn start_backfill(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     rows::put(
         table,
@@ -41,7 +41,7 @@ pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), Tab
 
 /// Discards the usage counted for the leaving keys, and the backfill's progress.
 pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
-    for (bucket, _) in load_all_usage(table)? {
+    for (bucket, _) in load_all_leaving_usage(table)? {
         table.remove(
             Space::State,
             &keys::state_with_number(tag::LEAVING_USAGE, bucket.0),
@@ -51,7 +51,7 @@ pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), Tab
     Ok(())
 }
 
-fn load_all_usage(table: &dyn Table) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
+fn load_all_leaving_usage(table: &dyn Table) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     super::load_all_usage(table, tag::LEAVING_USAGE)
 }
 
@@ -60,7 +60,7 @@ fn load_leaving_usage(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage
     Ok(rows::get(table, Space::State, &key)?.unwrap_or_default())
 }
 
-fn adjust_usage(
+fn adjust_leaving_usage(
     table: &mut dyn TableMut,
     bucket: BucketId,
     removed_usage: Usage,
@@ -107,22 +107,22 @@ pub(super) fn record_change(
         return Ok(());
     };
     if !is_leaving(&leaving_keys, row)
-        || !load_backfill_progress(table)?.is_some_and(|progress| progress.covers(row))
+        || !load_backfill_progress(table)?.is_some_and(|progress| progress.has_covered(row))
     {
         return Ok(());
     }
-    adjust_usage(table, bucket, old_usage, new_usage)
+    adjust_leaving_usage(table, bucket, old_usage, new_usage)
 }
 
 /// Records that a version moved to another row key.
 pub(super) fn record_row_key_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
-    [old_key, new_key]: [&[u8]; 2],
+    [old_row_key, new_row_key]: [&[u8]; 2],
     object_bytes: u64,
 ) -> Result<(), TableError> {
     if LeavingKeys::load(table)?
-        .is_none_or(|leaving_keys| !is_leaving(&leaving_keys, UsageRow::Version(old_key)))
+        .is_none_or(|leaving_keys| !is_leaving(&leaving_keys, UsageRow::Version(old_row_key)))
     {
         return Ok(());
     }
@@ -130,26 +130,26 @@ pub(super) fn record_row_key_change(
         return Ok(());
     };
     let counted_usage = |key| {
-        if progress.covers(UsageRow::Version(key)) {
-            Usage::object(object_bytes)
+        if progress.has_covered(UsageRow::Version(key)) {
+            Usage::of_object(object_bytes)
         } else {
             Usage::default()
         }
     };
-    adjust_usage(
+    adjust_leaving_usage(
         table,
         bucket,
-        counted_usage(old_key),
-        counted_usage(new_key),
+        counted_usage(old_row_key),
+        counted_usage(new_row_key),
     )
 }
 
 /// Adds the next batch of existing rows to the usage of the leaving keys.
-pub(in crate::state::index) fn backfill(
+pub(in crate::state::index) fn backfill_next_batch(
     txn: &mut ObjectGroupTxn<'_>,
-    limit: u32,
+    max_rows: u32,
 ) -> Result<IndexReply, TableError> {
-    let limit = (limit as usize).clamp(1, STRIPES_MAX);
+    let max_rows = (max_rows as usize).clamp(1, STRIPES_MAX);
     let (Some(leaving_keys), Some(progress)) = (
         LeavingKeys::load(txn.table)?,
         load_backfill_progress(txn.table)?,
@@ -159,15 +159,15 @@ pub(in crate::state::index) fn backfill(
     let should_count = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
     let (batch_usage, new_progress): (UsageByBucket, UsageBackfillProgress) = match progress {
         UsageBackfillProgress::Versions(last_key) => {
-            sum_version_usage(txn.table, &successor_key(last_key), limit, &should_count)?
+            sum_version_usage(txn.table, &successor_key(last_key), max_rows, &should_count)?
         }
         UsageBackfillProgress::Uploads(last_key) => {
-            sum_upload_usage(txn.table, &successor_key(last_key), limit, &should_count)?
+            sum_upload_usage(txn.table, &successor_key(last_key), max_rows, &should_count)?
         }
-        UsageBackfillProgress::All => return Ok(Ok(IndexSuccess::Done)),
+        UsageBackfillProgress::Complete => return Ok(Ok(IndexSuccess::Done)),
     };
     for (bucket, usage) in batch_usage {
-        adjust_usage(txn.table, bucket, Usage::default(), usage)?;
+        adjust_leaving_usage(txn.table, bucket, Usage::default(), usage)?;
     }
     rows::put(
         txn.table,
@@ -189,12 +189,12 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
         let leaving_usage = load_leaving_usage(table, bucket)?.used;
         let parent_usage = stored_usage.used.saturating_sub(leaving_usage);
         let (parent_object_share, child_object_share) = split_share(
-            stored_usage.share.objects,
+            stored_usage.share.max_objects,
             parent_usage.objects,
             leaving_usage.objects,
         );
         let (parent_byte_share, child_byte_share) = split_share(
-            stored_usage.share.bytes,
+            stored_usage.share.max_bytes,
             parent_usage.bytes,
             leaving_usage.bytes,
         );
@@ -204,15 +204,15 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
             &BucketUsage {
                 used: parent_usage,
                 share: QuotaShare {
-                    objects: parent_object_share,
-                    bytes: parent_byte_share,
+                    max_objects: parent_object_share,
+                    max_bytes: parent_byte_share,
                 },
                 ..stored_usage
             },
         )?;
         let child_share = QuotaShare {
-            objects: child_object_share,
-            bytes: child_byte_share,
+            max_objects: child_object_share,
+            max_bytes: child_byte_share,
         };
         let child_usage = BucketUsage {
             used: leaving_usage,
@@ -253,7 +253,7 @@ pub(in crate::state::index) fn adopt_child_usage(
     for (bucket, _) in super::load_all_usage(table, tag::USAGE)? {
         table.remove(Space::State, &keys::state_with_number(tag::USAGE, bucket.0));
     }
-    for (bucket, usage) in load_all_usage(table)? {
+    for (bucket, usage) in load_all_leaving_usage(table)? {
         super::save_bucket_usage(table, bucket, &usage)?;
     }
     clear(table)

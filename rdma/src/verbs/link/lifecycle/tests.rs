@@ -4,7 +4,7 @@
 use crate::config::Tunables;
 use crate::link::Link;
 use crate::verbs::link::DATA_RECEIVE_COUNT;
-use crate::verbs::{VerbsListener, accept, handshake};
+use crate::verbs::{VerbsListener, accept_and_authenticate, accept_setup_request};
 use crate::{
     ClusterKey, ConnectOptions, Connection, ConnectionError, Domain, DomainConfig, Endpoint,
     GRANT_TTL_UNLIMITED, Provider,
@@ -43,19 +43,19 @@ async fn idle_connection_detects_loss_of_peer_host() {
     let endpoint = Endpoint::Verbs(listener.local_address());
     let accept_future = async {
         let request = listener.accept().await.unwrap();
-        let (session, setup, pending_connection) = handshake(
-            server_domain.local_end(),
+        let (session, setup_request, pending_connection) = accept_and_authenticate(
+            server_domain.local_context(),
             server_domain.devices().unwrap(),
             request,
             &cluster_key,
         )
         .await
         .unwrap();
-        let server_link = accept(
-            server_domain.local_end(),
+        let server_link = accept_setup_request(
+            server_domain.local_context(),
             pending_connection,
             session,
-            setup,
+            setup_request,
             Vec::new(),
         )
         .await

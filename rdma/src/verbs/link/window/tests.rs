@@ -127,12 +127,12 @@ async fn transfers_issue_no_firmware_commands() {
         FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed),
         initial_command_count
     );
-    let are_pools_free = || {
+    let are_all_buffers_released = || {
         domains
             .iter()
             .all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes())
     };
-    while !are_pools_free() {
+    while !are_all_buffers_released() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -173,10 +173,10 @@ async fn revoked_key_cannot_access_later_grants() {
             None,
         )
         .await;
-    let result = timeout(Duration::from_secs(60), async { post_result?.await })
+    let write_result = timeout(Duration::from_secs(60), async { post_result?.await })
         .await
         .expect("the write should complete or fail in time");
-    assert!(result.is_err());
+    assert!(write_result.is_err());
     for grant in new_grants {
         assert!(grant.seal().await.iter().all(|byte| *byte == 0));
     }
