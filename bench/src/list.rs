@@ -52,7 +52,7 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
         );
     }
     table::print(
-        &["keys", "delimiter '/': ms", "one page of 1,000 keys: ms"],
+        &["keys", "listing with delimiter '/': ms", "one page of 1,000 keys: ms"],
         &rows,
     );
     Ok(())

@@ -366,7 +366,7 @@ fn print_stages(phases: &[PhaseResult]) {
         return;
     }
     println!(
-        "\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms each time the stage ran):"
+        "\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms per run of the stage):"
     );
     let format_row = |phase: &PhaseResult| {
         let transferred_gib = phase.transferred_bytes().max(1.0) / f64::from(1 << 30);

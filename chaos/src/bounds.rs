@@ -258,7 +258,7 @@ async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f6
     let leader_id = status
         .group_status(group_id)
         .and_then(|group_status| group_status.leader_id)
-        .context("the metadata group has no leader")?;
+        .context("cannot measure leader failover: the metadata group has no leader")?;
     kill_matching_processes(cluster, |process_name| {
         process_name == format!("meta-{leader_id}")
     })?;

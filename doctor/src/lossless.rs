@@ -192,7 +192,7 @@ fn check_ecn(host_root: &HostRoot, interface: &str, priority: u8) -> Option<Find
     if !enable_files.iter().any(|file| host_root.exists(file)) {
         let text = format!(
             "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; \
-             the in-kernel driver has ECN enabled"
+             with the in-kernel driver, ECN is enabled"
         );
         return Some(Finding::unchecked(TOPIC, text));
     }

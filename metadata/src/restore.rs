@@ -47,7 +47,7 @@ const FROM_REPLICA_MARKER_SUFFIX: &str = " of a replica";
 ///
 /// The staging directory is inside the replica's directory if that is a mount point, and next to it
 /// otherwise. Mounting or unmounting a disk there during a restore therefore changes its path.
-const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted there during the \
+const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted at this path during the \
      restore. Nothing was installed. Run the command again";
 
 /// The address and directory of a replica to restore.

@@ -106,7 +106,7 @@ impl Domain {
                 tracing::warn!(
                     %error,
                     providers = ?optional_providers,
-                    "failed to open the fabric with its optional transports (providers); retrying without them"
+                    "failed to open the fabric with its optional transports; retrying without them"
                 );
                 Self::open(fallback_config)
             }

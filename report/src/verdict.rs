@@ -461,7 +461,7 @@ fn check_replication(health: &ClusterHealth) -> Option<Finding> {
                 .values()
                 .any(replication::BucketReplicationStatus::needs_attention) =>
         {
-            "Replication is failing or late; see `tenfour admin replication status`."
+            "Replication is failing or lagging; see `tenfour admin replication status`."
         }
         _ => return None,
     };

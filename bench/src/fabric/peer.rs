@@ -141,7 +141,7 @@ impl Peer {
                     let payload = self
                         .echo_payload_buffer
                         .slice(0..bytes as usize)
-                        .context("the length of the received WRITE exceeds the source buffer")?;
+                        .context("the length of the received WRITE exceeds the peer's echo buffer")?;
                     drop(
                         self.connection
                             .post_write(payload, self.measuring_process_region, Some(value))

@@ -89,7 +89,7 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
             let copies = reader_thread
                 .join()
                 .ok()
-                .context("a thread that reads shards from the disks for verification panicked")??;
+                .context("the thread that reads the shards of a disk panicked")??;
             copies_by_disk.insert(disk_id, copies);
         }
         anyhow::Ok(())

@@ -311,7 +311,7 @@ fn start_fault(
         FaultKind::StopGateway => {
             let crash_point = ALL_FAILPOINT_NAMES
                 .choose(rng)
-                .context("cannot inject a crash fault: no crash points are defined")?;
+                .context("cannot inject a crash fault: no failpoints are defined")?;
             let crash_point_spec = format!(
                 "{crash_point}:{}",
                 rng.random_range(1..=CRASH_POINT_HITS_MAX)

@@ -171,7 +171,7 @@ async fn kill_leader(
     let pid = cluster.running_pids().get(&leader_process_name).copied();
     let pid = pid.and_then(Pid::from_raw).with_context(|| {
         format!(
-            "cannot kill the leader: {leader_process_name}, one of {META_REPLICA_COUNT} replicas, is not running"
+            "cannot kill the leader: process {leader_process_name} is not running (the cluster has {META_REPLICA_COUNT} metadata replicas)"
         )
     })?;
     kill_process(pid, Signal::KILL)?;

@@ -136,7 +136,7 @@ async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
 fn tls_error_hint(url: &str, error: &RemoteError) -> &'static str {
     match error {
         RemoteError::Unreachable(reason) if reason.contains("UnknownIssuer") => {
-            "; pass the certificate of its CA with --ca-file"
+            "; pass the certificate of the server's CA with --ca-file"
         }
         RemoteError::Unreachable(reason) if reason.contains("CaUsedAsEndEntity") => {
             "; a server's certificate must not be a CA certificate: create it with `-addext basicConstraints=critical,CA:FALSE`"

@@ -141,7 +141,7 @@ impl ClusterSection {
     pub fn read_cluster_key(&self) -> Result<ClusterKey> {
         let display_path = self.key_file.display();
         let text = std::fs::read_to_string(&self.key_file)
-            .with_context(|| format!("failed to read the cluster key {display_path}"))?;
+            .with_context(|| format!("failed to read the cluster key file {display_path}"))?;
         ClusterKey::from_hex(strip_bom(&text).trim())
             .ok()
             .with_context(|| {

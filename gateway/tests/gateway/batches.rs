@@ -351,7 +351,7 @@ async fn each_key_is_authorized_and_audited() {
             .cloned()
             .collect::<Vec<_>>()
     };
-    crate::support::rdma_front::eventually("the keys are audited", || audited_reads().len() == 4)
+    crate::support::rdma_front::eventually("the audit log has a line for each key", || audited_reads().len() == 4)
         .await;
     for (position, (line, item)) in audited_reads().iter().zip(&items).enumerate() {
         assert!(line.contains(&item.key), "{line}");

@@ -154,7 +154,7 @@ async fn sends_fail_while_nats_publish_permission_is_revoked() {
             assert_eq!(send_result.is_err(), is_denied, "{send_result:?}");
             assert!(
                 !send_result.is_err_and(|error| error.is_rejection()),
-                "a permission error must not count as a rejection, or the event would be dropped"
+                "a permission error must be retryable, because a rejected event is dropped"
             );
         }
     }

@@ -591,7 +591,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     assert_eq!(
         model.object_and_upload_counts().0,
         1,
-        "only the inline PUT should have stored an object"
+        "only the valid inline PUT should have stored an object"
     );
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;

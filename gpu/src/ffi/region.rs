@@ -231,7 +231,7 @@ impl CudaRegion {
         let not_shared_error = |reason: &str| Err(DmaBufExportError(reason.to_owned()));
         if self.pointer_info.is_managed {
             return not_shared_error(
-                "CUDA managed memory cannot be shared, because it can migrate between device and \
+                "CUDA managed memory cannot be exported as a DMA-BUF, because it can migrate between device and \
                  host",
             );
         }

@@ -12,7 +12,7 @@ pub enum OpenError {
     /// is not mounted.
     #[error(
         "the directory has no superblock, although this disk is registered with the cluster: \
-         check that the disk is mounted. If the disk was wiped, add it again with a new target id"
+         check that the disk is mounted. If the disk was wiped, add it again with a new disk id"
     )]
     Missing,
     /// Creation failed because the directory is already initialised as a disk.
@@ -26,7 +26,7 @@ pub enum OpenError {
     /// Both copies of the superblock are damaged.
     #[error(
         "both copies of the disk's superblock are damaged: mark the disk out, then add it \
-         again with a new target id"
+         again with a new disk id"
     )]
     SuperblockDamaged,
     /// The directory belongs to another cluster.

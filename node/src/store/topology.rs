@@ -54,7 +54,7 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
         tracing::warn!(
             directory = %disk.dir().display(),
             %error,
-            "ignoring a disk's saved copy of the cluster topology: the file is unreadable"
+            "ignoring a disk's saved copy of the cluster topology: the file is unreadable or damaged"
         );
     }
     result.ok()

@@ -68,7 +68,7 @@ pub struct SecretToken(pub String);
 
 impl fmt::Debug for SecretToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(…)")
+        f.write_str("SecretToken(…)")
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Resu
     let metadata = session.metadata().await?;
     if metadata.refresh_level().await?.level < OBJECT_VERSIONING_LEVEL {
         bail!(
-            "cannot count objects by encryption key: encryption is not available yet, because the cluster has not finished its upgrade (see `tenfour admin \
+            "cannot count objects by encryption key until the cluster has finished its upgrade (see `tenfour admin \
              level`)"
         );
     }

@@ -219,7 +219,7 @@ fn resolve_source(
         Some((remote, path.trim_matches('/')))
     });
     let Some((remote, bucket_name)) = matching_remotes.next() else {
-        bail!("--from names no configured remote: add it with `tenfour remote add`");
+        bail!("--from does not match any configured remote: add the remote with `tenfour remote add`");
     };
     if matching_remotes.next().is_some() {
         bail!("several remotes have the URL given in --from: use --from REMOTE/BUCKET");

@@ -121,7 +121,7 @@ struct GatewayCommands(Arc<GatewayCommandContext>);
 impl std::fmt::Debug for GatewayCommands {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
-            .debug_tuple("GatewayCommands")
+            .debug_tuple("GatewayCommandRegistry")
             .field(&self.0.gateway_name)
             .finish()
     }

@@ -484,7 +484,7 @@ enum MemberError {
         "metadata replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty"
     )]
     Removed(u64),
-    #[error("found replica {actual_id} at {address}, expected replica {id}")]
+    #[error("found metadata replica {actual_id} at {address}, expected replica {id}")]
     UnexpectedReplicaId {
         id: u64,
         actual_id: u64,

@@ -429,7 +429,7 @@ fn commit_from_old_map_gets_overrides_for_moved_slots() {
     assert_eq!(
         commit_and_get_overrides(1, 1, Vec::new()),
         [(3, 30), (9, 90)],
-        "shard 4 was reassigned back to its old disk, so it should get no location override"
+        "shard 4 was reassigned back to its old disk, so it should get no override"
     );
     assert_eq!(
         commit_and_get_overrides(2, 2, Vec::new()),

@@ -308,7 +308,7 @@ mod direct {
 
         let wrong_rkey_token = client.token_with_field(2, "0badc0de");
         retry_until(
-            "after a failed write, the gateway responds only once the node can no longer write",
+            "after a failed RDMA write, the gateway delays its response until the node's write timeouts have passed",
             async || {
                 let started_at = Instant::now();
                 let response = get_with_token(&wrong_rkey_token).await;

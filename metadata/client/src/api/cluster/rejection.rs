@@ -118,14 +118,14 @@ pub enum ClusterRejection {
     NoMoveToCancel,
     /// The settings of one bucket exceed their size limit.
     #[error(
-        "the lifecycle, notification, CORS and tag settings of a bucket are limited to {} KiB \
+        "the lifecycle, notification, replication, CORS and tag settings of a bucket are limited to {} KiB \
          together: use fewer or shorter rules",
         BUCKET_SETTINGS_BYTES_MAX >> 10
     )]
     BucketSettingsTooLarge,
     /// The settings of one owner's buckets exceed their total size limit.
     #[error(
-        "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag \
+        "the buckets of this owner are limited to {} MiB of lifecycle, notification, replication, CORS and tag \
          settings in total, not counting the first {} KiB of each bucket; remove rules from one of the owner's other buckets",
         .limit_bytes >> 20,
         BUCKET_SETTINGS_EXEMPT_BYTES >> 10
