@@ -77,10 +77,11 @@ fn main() {
     });
 }
 
-/// Builds ten identity policies and one bucket policy, with ten statements each.
+/// Builds ten identity policies and one bucket policy, with ten statements each. The bucket policy
+/// comes last.
 ///
-/// Only the last statement of the last identity policy allows a benchmarked request. That statement
-/// uses the JSON fields in `allowing_fields`. All other statements use `filler_fields`, with the
+/// Only one statement allows a benchmarked request: the last statement of the last identity policy.
+/// It uses the JSON fields in `allowing_fields`. All other statements use `filler_fields`, with the
 /// placeholder `N` replaced by the policy and statement numbers.
 fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPolicy>> {
     let build_statement = |policy_number: usize, statement_number: usize| {

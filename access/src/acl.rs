@@ -62,8 +62,8 @@ const GROUP_URIS: [(GranteeGroup, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, identified by canonical id, which is the id of the user's first access key. A
-    /// bucket's owner is stored as the same kind of id.
+    /// A user, identified by its canonical id. That is the id of the user's first access key.
+    /// Bucket owners are identified in the same way.
     User(String),
     Group(GranteeGroup),
 }
@@ -168,8 +168,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether this grantee is the requester, or a group that contains the requester. The requester
-    /// is `principal`, and `canonical_id` is its canonical user id, if it has one.
+    /// Whether this grantee is the requester `principal`, or a group that contains it.
+    /// `canonical_id` is the requester's canonical id, if it has one.
     fn matches_requester(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
             Self::User(grantee_id) => canonical_id == Some(grantee_id),
@@ -256,8 +256,8 @@ impl Acl {
         (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
-    /// Parses the output of `encode_grants`. If `text` is `None`, returns the default ACL. If it cannot
-    /// be parsed, returns an ACL with no grants.
+    /// Parses the output of `encode_grants`. If `text` is `None`, returns the default ACL. If
+    /// parsing fails, returns an ACL with no grants.
     pub fn from_encoded_grants(owner_id: &str, text: Option<&str>) -> Self {
         let Some(text) = text else {
             return Self::private(owner_id);

@@ -204,8 +204,9 @@ impl RequestedAcl {
         Ok(acl)
     }
 
-    /// Whether an object written with this ACL gets the default ACL, which grants only its owner
-    /// full control. `is_bucket_owner` is true if the writer owns the bucket.
+    /// Whether an object that is written with this requested ACL ends up with the default ACL,
+    /// whose only grant gives the owner full control. `is_bucket_owner` says whether the writer
+    /// owns the bucket.
     pub fn yields_default_acl(&self, is_bucket_owner: bool) -> bool {
         match self {
             Self::Unspecified => true,
@@ -275,10 +276,10 @@ pub enum Ownership {
     /// The bucket owner owns all objects, and ACLs are disabled. The default for new buckets.
     #[default]
     BucketOwnerEnforced,
-    /// The writer owns an object. If the request sets the canned ACL `bucket-owner-full-control`,
-    /// the bucket owner owns it instead.
+    /// The bucket owner owns objects that are written with the canned ACL
+    /// `bucket-owner-full-control`. Any other object belongs to its writer.
     BucketOwnerPreferred,
-    /// The writer owns an object.
+    /// Every object belongs to its writer.
     ObjectWriter,
 }
 

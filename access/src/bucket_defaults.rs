@@ -4,7 +4,7 @@
 use crate::acl_request::Ownership;
 use serde::{Deserialize, Serialize};
 
-/// The defaults are stored as a JSON document with this name, alongside the cluster's IAM
+/// Name of the JSON document that holds the defaults. It is stored alongside the cluster's IAM
 /// documents.
 pub const DOCUMENT_NAME: &str = "defaults";
 

@@ -1,7 +1,7 @@
-//! Lists the condition keys that Amazon defines for S3, and which requests supply each key.
+//! Lists the IAM condition keys that Amazon defines for S3, and which requests supply each key.
 //!
-//! Names are case-insensitive. A name that ends in `/` is a prefix, to which a policy appends a tag
-//! key, as in `aws:PrincipalTag/team`.
+//! Key names are case-insensitive. A name that ends in `/` is a prefix. A policy appends a tag's
+//! name to it, as in `aws:PrincipalTag/team`.
 
 /// Keys that can be present in a request for any action.
 const GENERAL_KEYS: &[&str] = &[
@@ -139,8 +139,8 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:x-amz-website-redirect-location", PUT_OBJECT_ACTIONS),
 ];
 
-/// The additional actions that a request may need permission for, by the request's main action. For
-/// example, a PutObject with tags also needs `s3:PutObjectTagging`. The additional actions are
+/// Maps a request's main action to the additional actions that the request may need permission for.
+/// For example, a PutObject with tags also needs `s3:PutObjectTagging`. The additional actions are
 /// authorized with the main action's condition keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
@@ -176,8 +176,8 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
 ];
 
 /// Keys of AWS features that tenfour does not have: organizations, VPCs, MFA, other services,
-/// access points, batch jobs and annotations. No request supplies these keys. AWS also omits them
-/// from requests that do not use the feature.
+/// access points, batch jobs and annotations. No request supplies these keys. That matches what AWS
+/// does for requests that do not use the feature.
 const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
     "aws:AssumedRoot",
     "aws:CalledVia",
@@ -237,12 +237,13 @@ const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
     "ssm:SourceInstanceArn",
 ];
 
-/// Bucket tag keys. AWS supplies them only for buckets with attribute-based access control, which
-/// tenfour does not support.
+/// Keys that refer to a bucket's tags. AWS supplies them only for buckets with attribute-based
+/// access control, which tenfour does not support.
 const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
-/// Claims of a web identity (OIDC) token that become condition keys. They are set for every request
-/// of the session that was obtained with the token. Each key is named `ISSUER:CLAIM`.
+/// Claims of a web identity (OIDC) token that become condition keys, named `ISSUER:CLAIM`. A client
+/// exchanges the token for session credentials, and every request of that session supplies these
+/// keys.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 
 /// Condition key prefixes (the part before the colon) that belong to AWS services. A key with any
@@ -337,9 +338,8 @@ pub fn with_dependent_actions(
         .copied()
 }
 
-/// Converts a key to the form used in parsed policies. The key is lower-cased, and a trailing slash
-/// is removed from an identity provider's name. For example, `id.example/:sub` becomes
-/// `id.example:sub`.
+/// Converts a key to the form used in parsed policies. Lower-cases the key, and removes a trailing
+/// slash from an identity provider's name. For example, `id.example/:sub` becomes `id.example:sub`.
 pub(crate) fn normalize_key(key: &str) -> Box<str> {
     let key = key.to_lowercase();
     if is_identity_provider_key(&key) {

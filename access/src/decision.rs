@@ -23,7 +23,7 @@ pub struct ApplicablePolicies<'a> {
     pub session_policies: &'a [Arc<NamedPolicy>],
     /// The bucket policy, or the role's trust policy.
     pub resource_policy: Option<&'a NamedPolicy>,
-    /// Whether the requester owns the bucket. The owner needs no policy that allows the request.
+    /// Whether the requester owns the bucket. If so, the request needs no allow from a policy.
     pub is_bucket_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
     pub acl_allow_reason: Option<&'a str>,
@@ -79,9 +79,9 @@ impl fmt::Display for Decision {
 /// The root user has full access, so that no policy can lock it out. Its sessions are still limited
 /// by their session policies.
 ///
-/// A federated user's *issuer* is the user who requested its token. The federated user is limited
-/// to the issuer's permissions, unless the resource policy names the federated user directly. An
-/// explicit deny for the issuer always applies to the federated user too.
+/// A federated user is a temporary identity that a user (its *issuer*) creates with
+/// `GetFederationToken`. It is limited to the issuer's permissions, unless the resource policy
+/// names it directly. An explicit deny for the issuer always applies to the federated user too.
 pub fn authorize_request(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session_policies.is_empty() {
@@ -138,8 +138,8 @@ pub fn authorize_request(policies: &ApplicablePolicies<'_>, request: &Request<'_
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MatchedStatement<'a> {
     pub policy_name: &'a str,
-    /// The statement's label: `statement "ReadOnly"` if it has that `Sid`, otherwise its position,
-    /// as in `statement 2`.
+    /// Identifies the statement by its `Sid`, as in `statement "ReadOnly"`. Without a `Sid`, gives
+    /// the position, as in `statement 2`.
     pub statement_label: &'a str,
     /// Whether the statement's effect is `Allow`.
     pub is_allow: bool,
@@ -175,7 +175,7 @@ fn with_prepared_request<T>(
 ) -> T {
     let mut lowercase_buffer = [0; 64];
     let action = lowercase_action(request.action, &mut lowercase_buffer);
-    // An S3 action without a specific resource applies to all buckets.
+    // For an S3 action, the resource `*` stands for all buckets.
     let resource = match request.resource {
         "*" if action.starts_with("s3:") => "arn:aws:s3:::*",
         resource => resource,
@@ -290,7 +290,7 @@ impl ApplicablePolicies<'_> {
         // policies are not enough.
         //
         // `sts:TagSession` on a federated user is exempt, because a federated user has no trust
-        // policy. Its resource ARN starts with `arn:aws:sts::`.
+        // policy. In that case the resource ARN starts with `arn:aws:sts::`.
         let needs_trust_policy = TRUST_ACTION_PREFIXES
             .iter()
             .any(|action_prefix| prepared_request.request.action.starts_with(action_prefix))
@@ -377,7 +377,8 @@ impl ApplicablePolicies<'_> {
             )
     }
 
-    /// Returns a denial if the boundary or the session policies do not allow the request.
+    /// Returns a denial if the permissions boundary or the session policies do not allow the
+    /// request.
     fn find_boundary_or_session_denial(
         &self,
         prepared_request: &PreparedRequest<'_>,

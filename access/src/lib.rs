@@ -5,8 +5,8 @@
 //! parses and matches policy documents, [`directory`] holds users, groups and roles, and [`acl`]
 //! implements the ACLs of buckets and objects.
 //!
-//! The crate is pure: no I/O, clocks or randomness. A request is denied if its policies cannot be
-//! interpreted.
+//! The crate is pure: it uses no I/O, clocks or randomness. It fails closed: a request is denied if
+//! its policies cannot be interpreted.
 
 pub mod acl;
 pub mod acl_request;

@@ -56,8 +56,8 @@ impl Policy {
         Self::parse(text, PolicyKind::Identity)
     }
 
-    /// Parses a resource policy: a bucket policy or a role's trust policy. A trust policy may
-    /// contain only STS actions.
+    /// Parses a resource policy, which is a bucket policy or a role's trust policy. Tries to parse
+    /// `text` as a trust policy first. That succeeds only if all actions are STS actions.
     pub fn parse_resource(text: &str) -> Result<Self, PolicyError> {
         Self::parse_trust(text).or_else(|_| Self::parse(text, PolicyKind::Resource))
     }
@@ -179,7 +179,7 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` statement names `user_arn` without being bound to the principal's unique id (see
+    /// Whether a `Deny` statement matches the user by `user_arn` rather than by unique id (see
     /// `with_principal_ids`). Such a statement would stop applying if the user were renamed.
     pub fn has_unbound_deny(&self, user_arn: &str) -> bool {
         let principal_elements = self.statements[..self.deny_count]

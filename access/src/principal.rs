@@ -20,7 +20,8 @@ pub enum PrincipalKind {
     AssumedRole,
     /// A requester that presents an identity provider's token in order to assume a role.
     WebIdentity,
-    /// A session that a user obtained with `GetFederationToken`. No identity provider is involved.
+    /// A session that a user obtained with `GetFederationToken`. Despite the name, no identity
+    /// provider is involved.
     FederatedUser,
     /// The cluster itself, acting as an AWS service. [`Principal::id`] holds the service's name.
     Service,
@@ -30,9 +31,9 @@ pub enum PrincipalKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
-    /// For example `arn:aws:iam::ACCOUNT_ID:user/alice` or
-    /// `arn:aws:sts::ACCOUNT_ID:assumed-role/ROLE/SESSION`. For a web identity, this is the identity
-    /// provider's ARN. Empty for anonymous requesters and for services.
+    /// The principal's ARN, such as `arn:aws:iam::ACCOUNT_ID:user/alice` or
+    /// `arn:aws:sts::ACCOUNT_ID:assumed-role/ROLE/SESSION`. For a web identity, this is the
+    /// identity provider's ARN. Empty for anonymous requesters and for services.
     pub arn: String,
     /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT_ID:role/ROLE`.
     pub role_arn: Option<String>,

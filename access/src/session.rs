@@ -5,11 +5,12 @@ use serde::{Deserialize, Serialize};
 /// A key in [`Session::context`] that marks a federated user whose name was not authorized.
 ///
 /// The caller of `GetFederationToken` chooses the federated user's name. If the caller is not
-/// authorized to use that name, the session gets this key. Permissions that policies grant to the
-/// name then do not apply to the session.
+/// authorized to use that name, the session gets this key. The session then does not receive the
+/// permissions that policies grant to a federated user of that name.
 pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 
-/// The contents of a session token. The cluster stores no record of a session.
+/// The contents of a session token. The token is the only record of the session; the cluster stores
+/// none.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {
     /// The temporary access key id, which starts with `ASIA`.

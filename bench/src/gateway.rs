@@ -16,15 +16,15 @@ use tenfour_rdma::{Endpoint, Fabric, Provider};
 /// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArguments {
-    /// Directory of a local cluster run by `tenfour up`. The endpoints, credentials and server
-    /// processes are then taken from that cluster. Without this option, pass --endpoint,
+    /// Directory of a local cluster run by `tenfour up`. The benchmark uses that cluster's
+    /// endpoints and credentials, and measures its processes. Without this option, pass --endpoint,
     /// --access-key and --secret-key. For S3 over RDMA, also pass --at.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
     data: Option<PathBuf>,
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
     at: Vec<Endpoint>,
-    /// Measure only these transports, in addition to HTTP: shm, tcp, verbs.
+    /// RDMA transports to measure: shm, tcp, verbs. HTTP is always measured too.
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     pub(super) fabric: Vec<Provider>,
     /// The gateway's HTTP endpoint, such as http://10.0.0.4:9000. It must belong to the same
@@ -57,8 +57,8 @@ pub struct GatewayArguments {
         hide_env_values = true
     )]
     secret_key: Option<String>,
-    /// Process ids of local servers whose total CPU time is measured. To report gateways and
-    /// storage nodes separately, use --data instead.
+    /// Process ids of local servers. Their CPU time is reported as one total. To report gateways
+    /// and storage nodes separately, use --data instead.
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
 }

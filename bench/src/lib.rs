@@ -1,6 +1,7 @@
 //! The `tenfour bench` subcommands.
 //!
-//! Start at [`BenchCommand`]: each subcommand is implemented by the module of the same name.
+//! Start reading at [`BenchCommand`], which lists them. Each subcommand is implemented by the
+//! module of the same name.
 
 mod cost;
 mod encode;
@@ -36,11 +37,11 @@ pub enum BenchCommand {
     /// Measure the CPU time that SSE-S3 adds to a PUT and a GET, compared with `openssl speed`.
     /// Runs over HTTP, and over the transports given by --fabric or --at.
     Encryption(encryption::EncryptionArguments),
-    /// Measure the RDMA transport layer between two local processes: latency and throughput of
-    /// WRITE, READ, SEND and remote memory grants, by size and transport.
+    /// Measure the RDMA transport layer between two local processes. Reports the latency and
+    /// throughput of WRITE, READ, SEND and granting remote access to memory, by size and transport.
     Fabric(fabric::FabricBenchArguments),
-    /// Measure the basic operations that bound a request's cost on this machine: round trips
-    /// between threads, disk reads and flushes, copies and hashes.
+    /// Measure the basic operations that set a lower bound on a request's cost on this machine:
+    /// round trips between threads, disk reads and flushes, copies and hashes.
     Floors(floors::FloorsArguments),
     /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
@@ -55,7 +56,7 @@ pub enum BenchCommand {
     /// and time to full redundancy.
     Repair(repair::RepairArguments),
     /// Compare the CPU time and disk space of shortened stripes (fewer than 10 data shards) and
-    /// full stripes, for small objects stored one at a time. Starts two temporary clusters.
+    /// full stripes. Stores small objects one at a time, on two temporary clusters.
     Lone(lone::LoneArguments),
     /// Time listings with a delimiter, on many keys under a few common prefixes. The time should
     /// not grow with the number of keys under each prefix.
@@ -72,8 +73,8 @@ pub enum BenchCommand {
 }
 
 impl BenchCommand {
-    /// Returns the number of Tokio worker threads for this command. Each of the two processes of
-    /// the `fabric` benchmark gets one thread, because it must use only one core.
+    /// Returns the number of Tokio worker threads for this command. The `fabric` benchmark runs two
+    /// processes, and each must use only one core.
     pub fn worker_thread_count(&self, core_count: usize) -> usize {
         match self {
             Self::Fabric(_) | Self::Floors(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,

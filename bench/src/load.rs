@@ -3,8 +3,8 @@
 //!
 //! Objects are numbered. An object's content is derived from its number, so every byte read can be
 //! verified. All contents are slices of one precomputed block, which keeps the generator's own CPU
-//! use low. The generator still shares the machine with the servers, so the measured rates are
-//! lower bounds.
+//! use low. Even so, the generator competes with the servers for this machine's CPUs, so the
+//! measured rates are lower bounds.
 
 use super::cost::OperationCost;
 use super::processes::{CpuSecondsByRole, MeasuredProcesses};
@@ -19,8 +19,8 @@ use tenfour_report::units::ByteSize;
 
 /// Maximum number of keys in one measurement. Further PUTs overwrite earlier objects.
 const KEY_COUNT_MAX: u64 = 4096;
-/// Stride with which GETs visit the keys. Because it is a prime larger than any key count, each
-/// pass reads every object exactly once, in scattered order.
+/// Step between the object numbers of consecutive GETs. It is a prime larger than any key count, so
+/// the GETs read every object once, in scattered order, before they repeat.
 const GET_KEY_STRIDE: u64 = 2_654_435_761;
 /// Maximum total size of the objects of one measurement.
 const STORED_BYTES_MAX: u64 = 4 << 30;
@@ -101,7 +101,7 @@ pub(super) struct ObjectSet {
     key_prefix: String,
     object_bytes: u64,
     key_count: u64,
-    /// Number of objects per operation, if the operations are batches.
+    /// Number of objects in each batch request, or `None` to send single-object requests.
     batch_size: Option<usize>,
     /// Number of PUTs sent so far. It determines the next PUT's key. GETs have their own counter,
     /// so that interleaved GETs do not make PUTs skip keys.
@@ -134,7 +134,7 @@ impl ObjectSet {
         }
     }
 
-    /// Returns a clone for which each operation is a batch of `batch_size` objects.
+    /// Returns a clone for which each request is a batch of `batch_size` objects.
     pub(super) fn in_batches(&self, batch_size: usize) -> Self {
         Self {
             batch_size: Some(batch_size),

@@ -4,7 +4,7 @@
 //!
 //! The benchmark starts two temporary clusters of 14 nodes from this binary. A cluster's feature
 //! level determines which storage formats it may use. One cluster is capped at level 3, which
-//! predates shortened stripes, so it writes only full ones.
+//! predates shortened stripes, so it writes only full stripes.
 //!
 //! The clusters take turns running short rounds, so that background load affects both equally. A
 //! cluster's CPU time is what its server processes use during its own rounds.
@@ -198,7 +198,8 @@ impl<'a> BenchCluster<'a> {
         })
     }
 
-    /// Stores the objects one by one, then reads them back and verifies their contents.
+    /// Stores the objects one by one, then reads them back and verifies their contents. Adds the
+    /// measured times to `totals`.
     async fn run_round(
         &self,
         objects: &[(String, Pattern)],

@@ -12,7 +12,7 @@ pub struct MeasuredProcesses(Vec<(String, u32)>);
 
 /// Role of a cluster's gateway processes.
 pub const GATEWAY_ROLE: &str = "gateway";
-/// Role of processes that were given by pid.
+/// Role of processes that the user selected with `--pids`.
 pub const SERVER_ROLE: &str = "server";
 
 pub type CpuSecondsByRole = BTreeMap<String, f64>;
@@ -78,8 +78,8 @@ impl MeasuredProcesses {
             .collect()
     }
 
-    /// Returns the CPU time used so far. Fails if a process has exited, since its time would be
-    /// missing from the difference between two readings.
+    /// Returns the CPU time used so far. Fails if a process has exited, because callers subtract
+    /// two readings, and the later one would lack that process's time.
     pub fn cpu_seconds_by_role(&self) -> Result<CpuSecondsByRole> {
         let mut totals = CpuSecondsByRole::new();
         for (role, pid) in &self.0 {
@@ -150,7 +150,6 @@ pub(super) fn context_switch_count(pid: u32) -> u64 {
     statuses.map(parse_switch_count).sum()
 }
 
-/// Returns the peak resident memory of a process.
 pub(super) fn peak_rss_kib(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;

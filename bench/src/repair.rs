@@ -3,12 +3,13 @@
 //!
 //! The failure is simulated by deleting a running node's data directory, without notifying the
 //! cluster. The benchmark measures the time from the loss until every stripe has all its shards
-//! again (full redundancy). It also measures how much of that time is spent repairing. CPU time
-//! covers all processes of the cluster, which is otherwise idle.
+//! again (full redundancy). It also measures the repair time, which starts only when the loss has
+//! been detected. The reported CPU time covers all processes of the cluster, which is otherwise
+//! idle.
 //!
-//! The other nodes help by reconstructing shards for the node that lost its disk, and are called
-//! helpers. After the repair, every shard is read back, and [`model`] extrapolates the results to
-//! clusters of realistic sizes.
+//! The other nodes (the helpers) reconstruct shards for the node that lost its disk. After the
+//! repair, every shard is read back, and [`model`] extrapolates the results to clusters of
+//! realistic sizes.
 
 pub(super) mod model;
 
@@ -201,8 +202,8 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 }
 
 /// Waits until the cluster map is newer than `old_epoch` and every shard is on its assigned disk.
-/// Returns the time since a poll first saw a newer map. Returns zero if the repair was already
-/// complete at that poll.
+/// Returns how long the repair took, counted from the first poll that saw a newer map. The result
+/// is zero if the repair was already complete by then.
 async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut degraded_since = None;

@@ -45,7 +45,8 @@ pub struct S3Arguments {
     /// repeatedly for --seconds.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
-    /// With --set: drop the files under this directory from the page cache before the cold read.
+    /// With --set: drop the files under this directory from the page cache before the first (cold)
+    /// read.
     #[arg(long, value_name = "DIR", requires = "set")]
     evict: Option<PathBuf>,
     /// Process ids of the servers whose CPU time and memory are measured.
@@ -75,11 +76,12 @@ struct PhaseResult {
     concurrency: usize,
     measurement: LoadMeasurement,
     stages: Vec<StageUsage>,
-    /// Whether this phase is the first read of each object (only with `--set`).
+    /// Whether this measurement is the first read of each object. Only `--set` makes such a pass.
     is_cold: bool,
     /// Increase of the gateways' counters.
     counter_increases: Counters,
-    /// Number of context switches of the client, and of the servers by role.
+    /// Number of context switches during the measurement, by role. This process has the role
+    /// `client`.
     context_switches: BTreeMap<String, u64>,
 }
 
@@ -243,7 +245,7 @@ impl PhaseResult {
         let suffix = if self.is_cold { " cold" } else { "" };
         format!("{}{suffix}", self.operation.name())
     }
-    /// Sums the gateway counters whose names end in one of `suffixes`.
+    /// Sums the increases of the gateway counters whose names end in one of `suffixes`.
     fn sum_counters(&self, suffixes: &[&str]) -> u64 {
         let matching_counters = self
             .counter_increases
@@ -349,8 +351,8 @@ fn print_results(phases: &[PhaseResult], processes: &MeasuredProcesses) {
     }
 }
 
-/// Prints the CPU and wall-clock time of each stage of the gateways' data path. There is one row
-/// for each benchmark phase, which is one PUT or GET measurement.
+/// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row for
+/// each PUT or GET measurement.
 fn print_stages(phases: &[PhaseResult]) {
     let stage_names: Vec<&str> = phases
         .iter()

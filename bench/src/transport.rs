@@ -43,8 +43,8 @@ impl Transport {
         }
     }
 
-    /// Connects with the SDK. Sizes its pool of RDMA-registered memory for `worker_count` buffers
-    /// of `buffer_bytes` each.
+    /// Connects with the SDK. The SDK's pool of RDMA-registered memory is made large enough for
+    /// `worker_count` buffers of `buffer_bytes` each.
     pub(super) async fn connect_native(
         gateway: &BenchGateway,
         endpoint: &Endpoint,

@@ -36,15 +36,15 @@ const OBJECT_BYTES_MAX: u64 = 8 << 20;
 const WRITER_COUNT: u64 = 4;
 /// Timeout of a probe: a PUT and a GET that test whether the cluster serves requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of keys that are probed. Keys are spread over the metadata groups (Raft groups), and this
-/// many are enough to reach every group.
+/// Number of keys that are probed. Keys are spread over the metadata groups (Raft groups). This
+/// many keys are enough to reach every group.
 const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(6);
-/// Timeout of each wait for the cluster to recover. It exceeds the recovery time limits, so that a
-/// slow recovery is still measured.
+/// Timeout of each wait for the cluster to recover. It is longer than every limit that is checked,
+/// so that a recovery that exceeds its limit is still measured.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.

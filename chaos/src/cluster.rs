@@ -31,8 +31,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 pub const ROOT_CREDENTIALS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 /// Process roles, as named on the command line.
 const PROCESS_ROLES: [&str; 3] = ["meta", "node", "gateway"];
-/// Capacity of the small disks that some nodes get, so that the harness can inject a disk-full
-/// fault. The disks are tmpfs mounts, so only the used part takes memory.
+/// Capacity of the small disks that some nodes get, so that the harness can fill them to inject a
+/// disk-full fault. The disks are tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
 /// Interval between metadata backups. Data that is overwritten after a backup is retained until the
 /// next backup, so an idle cluster keeps garbage for at most this long.
@@ -79,8 +79,8 @@ pub struct Cluster {
     pub dir: PathBuf,
     /// S3 HTTP endpoints, one per gateway.
     pub http_endpoints: Vec<String>,
-    /// One endpoint per gateway for the native (RDMA) protocol. The transport alternates: TCP for
-    /// gateways at even indexes, and shared memory for the others.
+    /// One endpoint per gateway for tenfour's native (RDMA) client protocol. The transport
+    /// alternates: TCP for gateways at even indexes, and shared memory for the others.
     pub rdma_endpoints: Vec<String>,
     /// Each gateway's native-protocol endpoint over TCP.
     pub tcp_endpoints: Vec<String>,
@@ -90,8 +90,8 @@ pub struct Cluster {
     pub process_names: Vec<String>,
     /// The network used to inject partitions; `None` unless the cluster is isolated.
     pub network: Option<TestNetwork>,
-    /// Holds at most one shell script per process. The launcher script sources it the next time
-    /// that the process starts, and then deletes it.
+    /// Holds at most one shell script per process. When the process next starts, the launcher
+    /// sources that script and then deletes it.
     next_start_scripts_dir: PathBuf,
     supervisor_log_path: PathBuf,
     supervisor_process: Child,
@@ -142,8 +142,8 @@ impl Cluster {
         if options.is_wire_encryption_disabled {
             command.args(["--wire-encryption", "never"]);
         }
-        // Set the cache size explicitly. Its default depends on the machine, but the `resources`
-        // module checks each process against a fixed memory limit.
+        // Set the cache size explicitly, because its default depends on the machine. The
+        // `resources` module checks each process against a fixed memory limit.
         command.args([
             "--cache",
             if options.is_cache_enabled {

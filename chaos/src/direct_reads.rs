@@ -2,9 +2,9 @@
 //! straight to the client. In a proxied read, the data passes through the gateway. The benchmark
 //! compares the two in one cluster, whose second gateway has direct reads turned off.
 //!
-//! It is part of the chaos harness because it needs the harness's network setup. With the `tcp`
-//! transport, each process has its own network namespace. The byte counters of a gateway's
-//! namespace show how much data passes through that gateway.
+//! The benchmark is part of the chaos harness because it needs the harness's network setup. With
+//! the `tcp` transport, each process has its own network namespace. The byte counters of a
+//! gateway's namespace show how much data passes through that gateway.
 
 use crate::cluster::{Cluster, ClusterOptions, ROOT_CREDENTIALS};
 use crate::load::direct::{object_content, put_objects};
@@ -25,10 +25,10 @@ const OBJECT_BYTES: usize = 64 << 20;
 const OBJECT_COUNT: u64 = 4;
 /// Number of concurrent GETs in each client process.
 const GETS_IN_FLIGHT: u64 = 2;
-/// Number of warm-up reads by each of a client's concurrent readers. These reads take the page
-/// faults for the memory that the client shares with the servers.
+/// Number of warm-up reads by each of a client's concurrent readers. These reads fault in the
+/// memory that the client shares with the servers, so that page faults are not measured.
 const WARM_UP_READS: u64 = 4;
-/// Number of hosts in the hypothetical cluster to which `print_extrapolation` extrapolates the results.
+/// Number of hosts in the hypothetical cluster that `print_extrapolation` models.
 const MODEL_HOST_COUNT: f64 = 14.0;
 const MODEL_PORT_BYTES_PER_SECOND: f64 = 400e9 / 8.0;
 const BYTES_PER_GIB: f64 = (1u64 << 30) as f64;
@@ -406,8 +406,8 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         });
     let read_count: u64 = try_join_all(readers).await?.into_iter().sum();
     println!("{}", read_count * OBJECT_BYTES as u64);
-    // Stay alive until the benchmark kills this process, so that it can first read the CPU time
-    // from `/proc`.
+    // Stay alive until the benchmark kills this process. The benchmark must first read this
+    // process's CPU time from `/proc`.
     wait_for_line().await?;
     Ok(0)
 }

@@ -1,17 +1,25 @@
 //! The chaos test harness. It runs a real cluster under load and faults, and checks that the store
 //! upheld its guarantees.
 //!
-//! [`run`] executes one test run, whose load and faults are derived from a random seed. [`cluster`]
-//! starts the processes. [`load::workload`] runs the clients, and records what they observed in a
-//! [`load::history`]. Meanwhile [`faults`] injects the faults that [`schedule`] has planned, using
-//! [`net`] for network partitions.
+//! Modules that drive a test run:
 //!
-//! Afterwards, [`checks::register`] and [`checks::listing`] check the history.
-//! [`checks::convergence`] and [`checks::disks`] check the stripes, [`checks::replicas`] checks the
-//! metadata, and [`resources`] checks the processes. [`report`] and [`html`] present the results.
+//! - [`run`]: executes one run, whose load and faults are derived from a random seed;
+//! - [`cluster`]: starts the processes;
+//! - [`load::workload`]: runs the clients;
+//! - [`load::history`]: records what the clients observed;
+//! - [`schedule`]: plans the faults;
+//! - [`faults`]: injects them, using [`net`] for network partitions.
 //!
-//! The checkers are largely independent of the code under test. Those for the history assume only
-//! S3 semantics. [`checks::disks`] scans the data files with its own code, although it shares the
+//! Modules that evaluate the run:
+//!
+//! - [`checks::register`] and [`checks::listing`]: check the clients' history;
+//! - [`checks::convergence`] and [`checks::disks`]: check the stripes;
+//! - [`checks::replicas`]: checks the metadata replicas;
+//! - [`resources`]: checks the processes' resource usage;
+//! - [`report`] and [`html`]: present the results.
+//!
+//! The checkers are largely independent of the code under test. The history checkers assume only S3
+//! semantics. [`checks::disks`] scans the data files with its own code, although it shares the
 //! storage node's record decoders.
 
 pub mod bounds;

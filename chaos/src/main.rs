@@ -31,8 +31,8 @@ enum Command {
     /// Split a metadata group that holds many objects while the cluster is under load, and check
     /// the result.
     Split(split::SplitArguments),
-    /// Under load, kill and wipe the hosts of a three-host cluster, then grow the cluster to five
-    /// hosts.
+    /// Test host loss under load: kill and wipe the hosts of a three-host cluster, then grow the
+    /// cluster to five hosts.
     Hosts(hosts::HostsArguments),
     /// Compare direct reads (from storage nodes to the client) with reads through the gateway:
     /// throughput, CPU time and network traffic.
@@ -40,7 +40,7 @@ enum Command {
     /// Internal: a client process of `direct-reads`.
     #[command(hide = true)]
     DirectReadsClient(direct_reads::ClientArguments),
-    /// Re-check the history of an earlier run.
+    /// Re-check the recorded operation history of an earlier run.
     Check {
         /// The run's `history.jsonl`.
         history: PathBuf,

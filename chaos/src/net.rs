@@ -24,8 +24,8 @@ const UNSHARE_ARGS: [&str; 4] = ["--net", "--mount", "--propagation", "private"]
 /// Address of the router, as seen by the cluster's processes.
 const ROUTER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 
-/// Re-executes this program in new namespaces. Returns only if the program is already running in
-/// them, or on failure.
+/// Re-executes this program in new network and mount namespaces. Returns `Ok` if the program is
+/// already running in them. Otherwise, returns only on failure.
 pub fn enter_namespaces() -> Result<()> {
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
         // Bring up the loopback interface, which starts down in a new namespace. If the cluster's
@@ -113,7 +113,8 @@ impl TestNetwork {
             .map(|(_, address)| *address)
     }
 
-    /// Returns the addresses of all processes with this role, in order and separated by commas.
+    /// Returns the addresses of all processes whose name starts with `role`, such as "node" or
+    /// "meta". The addresses are in order and separated by commas.
     pub fn address_list_for_role(&self, role: &str) -> String {
         let role_entries = self
             .addresses_by_process

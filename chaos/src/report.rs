@@ -21,15 +21,15 @@ pub struct RunReport {
     pub recovery_time: Option<Duration>,
     /// Time from the last fault until every stripe was known to have all its shards intact.
     pub repair_time: Option<Duration>,
-    /// Number of successful reads in the final pass, which reads every key through every gateway
-    /// and protocol after the faults have ended.
+    /// Number of successful final reads. After the faults have ended, the harness reads every key
+    /// through every gateway and protocol.
     pub final_read_count: usize,
     /// The cluster's reported health, sampled during the load.
     pub health_samples: Vec<HealthSample>,
     /// Processes that were stopped at the end of the run, to verify that the cluster tolerates as
     /// many failures as its health report claims.
     pub processes_stopped_in_tolerance_check: Vec<String>,
-    /// Resource usage of each process at the end.
+    /// Resource usage of each process at the end of the run.
     pub final_usage_by_process: BTreeMap<String, ProcessUsage>,
     /// Number of unauthorized requests that were correctly rejected.
     pub rejected_request_count: usize,
@@ -47,8 +47,7 @@ pub struct RunReport {
 pub struct OperationStats {
     /// Number of operations with each outcome, such as "ok" or "failed".
     pub count_by_outcome: BTreeMap<&'static str, usize>,
-    /// Sorted latencies, in µs, of the operations that succeeded ("ok") or were rejected
-    /// ("refused").
+    /// Sorted latencies of the operations whose outcome is "ok" or "refused".
     pub latencies_us: Vec<u64>,
 }
 
@@ -100,8 +99,8 @@ impl RunReport {
         counts_by_kind
     }
 
-    /// Returns the longest time in which no operation succeeded or was rejected, measured between
-    /// two that did.
+    /// Returns the longest gap between the end times of consecutive operations. Only operations
+    /// whose outcome is "ok" or "refused" count.
     pub fn longest_outage_ms(&self) -> f64 {
         let mut completion_times_us: Vec<u64> = self
             .history

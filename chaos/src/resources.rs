@@ -1,5 +1,5 @@
 //! Checks the resource usage and exits of the cluster's processes, using `/proc` and their logs.
-//! Problems are reported as violations of invariant I9 in `docs/TESTING.md`.
+//! Problems are reported as violations of invariant I9 (process stability) in `docs/TESTING.md`.
 
 use crate::checks::Violation;
 use crate::cluster::Cluster;
@@ -108,8 +108,7 @@ pub fn check_usage(
 /// Reports panics, and process exits that no injected fault caused. A process that has to be killed
 /// at shutdown is reported too.
 ///
-/// The times in `faults` are relative to `run_start_unix_us`, the start of the run in µs since the
-/// Unix epoch.
+/// The times in `faults` are relative to `run_start_unix_us`.
 pub fn check_exits(
     cluster: &Cluster,
     faults: &[InjectedFault],

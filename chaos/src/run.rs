@@ -1,9 +1,11 @@
 //! Executes one chaos test run: starts a cluster, applies load and faults, reads everything back,
-//! and checks the invariants. `docs/TESTING.md` defines the invariants. Those named here are I7
-//! (availability), I9 (process stability) and I13 (accurate health reports).
+//! and checks the invariants.
+//!
+//! `docs/TESTING.md` defines the invariants. This file refers to I7 (availability), I9 (process
+//! stability) and I13 (accurate health reports).
 //!
 //! A gateway serves the S3 API. It erasure-codes object data into stripes, whose shards are stored
-//! on the nodes.
+//! on the storage nodes.
 
 use crate::checks;
 use crate::checks::Violation;
@@ -49,8 +51,8 @@ const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
 /// Minimum time to wait for all stripes to be repaired, even if `REPAIR_TIMEOUT` has already passed
 /// since the last fault.
 const MIN_REPAIR_WAIT: Duration = Duration::from_secs(20);
-/// Each gateway gets one client behind a fault-injecting proxy. That client's id is this value plus
-/// the gateway's number.
+/// Each gateway has one client that connects through a fault-injecting proxy. That client's id is
+/// this value plus the gateway's number.
 const PROXY_CLIENT_ID_BASE: u16 = 900;
 
 /// Options of `tenfour-chaos run`.
@@ -62,7 +64,7 @@ pub struct RunArguments {
     /// Duration of the load, in minutes.
     #[arg(long, value_name = "M", default_value_t = 1.0)]
     pub minutes: f64,
-    /// Number of nodes.
+    /// Number of storage nodes.
     #[arg(long, value_name = "N", default_value_t = 14)]
     pub nodes: u32,
     /// Number of gateways.
@@ -137,8 +139,9 @@ impl RunArguments {
     }
 }
 
-/// Returns the binary under test: `explicit_path` if given, otherwise the `tenfour` next to this
-/// program. Under `cargo run`, first rebuilds the default binary, which could be stale.
+/// Returns the path of the binary under test: `explicit_path` if given, otherwise the `tenfour`
+/// next to this program. Under `cargo run`, that default binary is rebuilt first, because it could
+/// be stale.
 pub fn find_or_build_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
     let binary_path = match explicit_path {
         Some(explicit_path) => explicit_path.to_path_buf(),
@@ -187,7 +190,7 @@ fn build_binary(cargo_path: &OsStr, binary_path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Executes a run, and returns the number of invariant violations.
+/// Executes a test run, and returns the number of invariant violations.
 ///
 /// `namespace_error` is set if private network and mount namespaces could not be created. Without
 /// them, the run cannot partition the network or fill disks.
@@ -253,8 +256,8 @@ pub fn keep_temp_dir(temp_dir: Option<TempDir>) {
     }
 }
 
-/// Starts a cluster in `run_dir`, runs the workload, stops the cluster, and checks the history and the
-/// disks.
+/// Starts a cluster in `run_dir`, runs the load and faults, and stops the cluster. Then checks the
+/// process exits and the disks.
 async fn run_on_new_cluster(
     arguments: &RunArguments,
     seed: u64,
@@ -267,8 +270,8 @@ async fn run_on_new_cluster(
         gateway_count: arguments.gateways,
         is_isolated: fault_kinds.iter().any(|kind| kind.needs_namespaces()),
         is_cache_enabled: true,
-        // Gateways repack small objects once a day. Shorten their day, so that repacking happens
-        // during the run.
+        // Gateways repack small objects into new stripes once a day. Shorten the day, so that this
+        // happens during the run.
         lifecycle_day_length: Some(Duration::from_secs(20)),
         should_encrypt_objects: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
@@ -519,9 +522,9 @@ async fn run_load_and_faults(
     let (final_read_count, read_violations) =
         verify_all_data_readable(&endpoints, recorder, seed).await;
     violations.extend(read_violations);
-    // Recovery time starts when the faults end. It ends when all processes are running again, or at
-    // the last failed operation if that is later. The final reads cannot measure it, because they
-    // start only when the load ends.
+    // Recovery time is measured from the end of the faults. Recovery is complete once all processes
+    // are running again and the last failed operation has ended. The final reads cannot be used for
+    // this measurement, because they start only when the load ends.
     let recovery_time = restart_result
         .ok()
         .filter(|_| {
@@ -546,8 +549,8 @@ async fn run_load_and_faults(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // `verify_claimed_tolerance` stops processes, so the cluster needs a full repair timeout again.
-    // That check is skipped only if repair has already timed out. In that case, do not wait again.
+    // If repair succeeded, `verify_claimed_tolerance` has just stopped processes, so allow a full
+    // repair timeout again. If repair has already timed out, do not wait a second time.
     let repair_timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
@@ -556,9 +559,8 @@ async fn run_load_and_faults(
     // Wait until the stripes of overwritten objects have left the stripe table. Such a stripe stays
     // in the table while a reader or the latest backup may still need it.
     //
-    // Once the gateways stop, the nodes garbage-collect the stripe's shards. If
-    // `final_stripe_table` still listed the stripe, the later check of the disks would report those
-    // shards as missing.
+    // Without this wait, `final_stripe_table` could list such a stripe. The nodes garbage-collect
+    // its shards once the gateways stop, so the later disk check would report them as missing.
     let mut final_stripe_table = None;
     match convergence::wait_for_convergence(cluster, repair_timeout, true).await {
         Ok(mut convergence) => {
@@ -614,7 +616,7 @@ async fn run_load_and_faults(
     Ok((report, final_stripe_table))
 }
 
-/// Opens an HTTP and an RDMA endpoint for every gateway.
+/// Opens an HTTP and an RDMA client endpoint for every gateway.
 pub async fn open_endpoints(
     cluster: &Cluster,
     version_registry: &VersionRegistry,

@@ -1,8 +1,8 @@
-//! Plans a run's faults in advance, from its seed.
+//! Plans the faults of a chaos test run in advance, from the run's seed.
 //!
-//! The plan aims to keep at most four nodes, one metadata replica and one gateway faulty at any
-//! time. In a [small](is_small_cluster) cluster, only one node is faulty at a time. The process
-//! that a fault affects is its victim.
+//! The process that a fault affects is its victim. The plan aims to keep at most four storage
+//! nodes, one metadata replica and one gateway faulty at any time. In a [small](is_small_cluster)
+//! cluster, only one node is faulty at a time.
 //!
 //! A killed process counts as faulty until its supervisor is expected to have restarted it. A node
 //! with corrupted files counts as faulty for the rest of the run. A wiped node counts as faulty
@@ -38,21 +38,21 @@ const NODES_KILLED_TOGETHER_MAX: usize = 4;
 /// it.
 const RESTART_TIME: Duration = Duration::from_secs(15);
 /// Time allowed for recovery from `StopGateway` and `WipeMeta`. `StopGateway` restarts the gateway
-/// twice. After `WipeMeta`, the replica must rejoin its metadata groups.
+/// twice. After `WipeMeta`, the metadata replica must rejoin its Raft groups.
 const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// How long a process still counts as faulty after a lasting fault has ended. A lasting fault is
-/// one with a duration, such as a pause or a network partition.
+/// How long a process still counts as faulty after a timed fault has ended. A timed fault is one
+/// with a duration, such as a pause or a network partition.
 const LASTING_FAULT_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// Maximum duration of a lasting fault.
+/// Maximum duration of a timed fault.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
 const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
 /// Interval between outages (`KillMany` and `KillAll`). The last outage is placed near the end of
 /// the run, and the earlier ones precede it at this interval.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
-/// Fault-free time before and after an outage.
+/// Fault-free time around an outage: (before, after).
 const QUIET_TIME_BEFORE_AND_AFTER_OUTAGE: (Duration, Duration) =
     (Duration::from_secs(8), Duration::from_secs(25));
 /// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. The highest-numbered
@@ -61,9 +61,9 @@ pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
 const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 
-/// Whether a cluster has fewer nodes than the number of shards in a full stripe. Such a cluster may
-/// tolerate only one node failure. It may tolerate none while a shard is misplaced, that is, stored
-/// on a disk other than the one assigned to it.
+/// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may tolerate
+/// only one node failure. It may tolerate none while a shard is misplaced (stored on a disk other
+/// than its assigned one).
 pub fn is_small_cluster(node_count: usize) -> bool {
     node_count < TOTAL_SHARDS
 }
@@ -97,7 +97,7 @@ pub enum FaultKind {
     CutMeta,
     /// Partition a gateway from other processes, in one direction or both.
     CutGateway,
-    /// Let a node run for only a small fraction of the time.
+    /// Slow a node down, by letting it run for only a small fraction of the time.
     SlowNode,
     /// Fill a node's disk for a while.
     FillDisk,
@@ -144,8 +144,8 @@ impl FaultKind {
         matches!(self, Self::KillMany | Self::KillAll)
     }
 
-    /// Whether the fault makes a node's shards unavailable, or makes a gateway misplace shards.
-    /// Returns false for outages.
+    /// Whether the fault makes a node's shards unavailable, or makes a gateway write shards to
+    /// disks other than their assigned ones. Returns false for outages.
     pub fn affects_shards(self) -> bool {
         !self.causes_outage() && (self.victim_role() == "node" || self == Self::CutGateway)
     }
@@ -178,9 +178,9 @@ pub struct PlannedFault {
     /// Start time, relative to the start of fault injection.
     pub start_offset: Duration,
     pub kind: FaultKind,
-    /// Name of the affected process.
+    /// Name of the affected process, such as `node-01`.
     pub victim: String,
-    /// Duration of a lasting fault, such as a pause or partition; otherwise zero.
+    /// Duration of a timed fault, such as a pause or partition. Zero for other faults.
     pub duration: Duration,
 }
 
@@ -322,7 +322,8 @@ fn plan_tolerable_faults(
     }
 }
 
-/// Returns the time at which the fault's victim is expected to have recovered.
+/// Returns when the fault's victim is expected to have recovered, relative to the start of fault
+/// injection.
 fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
     match fault.kind {
         FaultKind::FlipBits => Duration::MAX,
@@ -335,7 +336,7 @@ fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
     }
 }
 
-/// Whether the cluster can tolerate `fault` in addition to the faults in `earlier_faults`.
+/// Whether the cluster can tolerate `fault` in addition to `earlier_faults`.
 fn is_tolerable(
     earlier_faults: &[PlannedFault],
     fault: &PlannedFault,

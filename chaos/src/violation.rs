@@ -1,4 +1,4 @@
-//! The type with which chaos test workloads and checkers report a violated invariant.
+//! `Violation`, which the chaos test's workloads and checkers use to report a broken invariant.
 
 use serde::Serialize;
 

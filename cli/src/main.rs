@@ -1,7 +1,7 @@
 //! The `tenfour` binary.
 
-/// Replaces glibc's allocator. Requests allocate and free many buffers of a few KiB. With glibc's
-/// allocator, that took a sixth of a gateway's CPU time.
+/// Replaces glibc's allocator. Requests allocate and free many buffers of a few KiB each, and
+/// glibc's allocator spent a sixth of a gateway's CPU time on them.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -17,9 +17,9 @@ use tenfour_daemon::process::removed::NodeRemovedError;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// Exit status for a server that should not run on this host. Either the configuration does not
-/// give the host the requested role, or the node was removed from the cluster. The service manager
-/// does not restart a process that exits with this status.
+/// Exit status of a server that should not run on this host. This happens if the configuration does
+/// not give the host that server's role, or if the storage node was removed from the cluster. The
+/// service manager does not restart a process that exits with this status.
 const EXIT_DO_NOT_RESTART: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
@@ -140,7 +140,7 @@ fn disable_oversized_huge_pages() {
 }
 
 /// Installs a panic hook that exits silently if standard output is closed early, for example by
-/// `head`. The command may not have finished its work, so the exit status is not 0. It is that of a
+/// `head`. The command may not have finished its work, so the hook uses the exit status of a
 /// process killed by SIGPIPE.
 fn install_broken_pipe_hook() {
     let default_hook = std::panic::take_hook();

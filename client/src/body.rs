@@ -1,6 +1,6 @@
-//! HTTP request bodies. A body is in-memory bytes, a file, or a `Pattern`, which is test data
-//! generated on the fly. A pattern of any size costs almost no memory or CPU, which suits load
-//! tests.
+//! HTTP request bodies. A body comes from memory, from a file, or from a `Pattern`. A pattern is
+//! test data that is generated on the fly. It costs almost no memory or CPU at any size, which
+//! suits load tests.
 
 use bytes::Bytes;
 use http_body_util::Full;

@@ -72,8 +72,8 @@ use thiserror::Error;
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the start of a response. For a request that transfers data, `response_timeout`
-/// extends it by the transfer time.
+/// Timeout for the start of a response. If the request transfers data, the function
+/// `response_timeout` adds the time allowed for the transfer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;

@@ -57,8 +57,8 @@ impl S3 {
         .into();
         let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
         let text = String::from_utf8_lossy(&response_body);
-        // CompleteMultipartUpload can fail with status 200. If it is slow, the server sends the
-        // status before it has finished, and reports any error in the body.
+        // CompleteMultipartUpload can fail with status 200. If completion is slow, the server sends
+        // the status early, and reports any error in the body.
         match text.contains("<Error>") {
             true => Err(ClientError::Status {
                 status: StatusCode::OK,

@@ -1,11 +1,14 @@
-//! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
+//! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header. This module is
+//! independent of specific S3 operations.
 //!
-//! This module is independent of specific S3 operations. It builds paths without a URL library,
-//! because a library would resolve `.` and `..` segments in a key. The request would then be
-//! validly signed, but address the wrong object or bucket.
+//! Paths are built without a URL library, because a library would resolve `.` and `..` segments in
+//! a key. The request would then be validly signed, but address the wrong object or bucket.
 //!
-//! Invariants: a request is sent exactly as it was signed, and the signature covers every header
-//! except `Content-Length`. Paths contain only validated bucket names and keys.
+//! Invariants:
+//!
+//! - A request is sent exactly as it was signed.
+//! - The signature covers every header except `Content-Length`.
+//! - Paths contain only validated bucket names and keys.
 
 use crate::tls::{self, HttpPool};
 use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
@@ -23,9 +26,9 @@ use tokio::time::timeout;
 
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The connection is closed if data or keepalive probes stay unacknowledged for this long. A
-/// healthy gateway may stop reading from the socket while it waits for storage nodes. This value is
-/// twice the longest such wait.
+/// The connection is closed if data or keepalive probes stay unacknowledged for this long. This is
+/// twice the longest time for which a healthy gateway stops reading from the socket while it waits
+/// for storage nodes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;

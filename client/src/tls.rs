@@ -112,7 +112,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Client
     }
 }
 
-/// A certificate verifier that behaves like rustls's, with one exception: the server's own
+/// A certificate verifier that behaves like rustls's, with one exception. The server's own
 /// certificate may be a CA certificate, if it is in `trusted_certs`. `openssl req -x509` creates
 /// such self-signed certificates, and other clients accept them.
 #[derive(Debug)]

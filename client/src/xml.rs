@@ -17,7 +17,8 @@ fn missing_element_error(element_name: &str) -> ClientError {
     ))
 }
 
-/// Decodes text that S3 encoded for `encoding-type=url`, in which `+` is a space.
+/// Decodes a key or prefix from a listing that was requested with `encoding-type=url`. A `+`
+/// decodes to a space.
 pub(crate) fn url_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut input = text.bytes();

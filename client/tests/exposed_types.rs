@@ -1,6 +1,6 @@
-//! The SDK exposes some types from `tenfour-rdma` and `tenfour-types`. This file checks that they
-//! have not changed since the release at commit be64bb09. `released/be64bb09/api.rs` does the same
-//! for the SDK's own types.
+//! Checks that the types that the SDK exposes from `tenfour-rdma` and `tenfour-types` have not
+//! changed since the release at commit be64bb09. `released/be64bb09/api.rs` does the same for the
+//! SDK's own types.
 //!
 //! No pattern here uses `..`, and no match has a wildcard arm. Renaming or adding a field or
 //! variant therefore breaks this file, as it would break a user's program.

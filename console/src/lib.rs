@@ -2,7 +2,7 @@
 //!
 //! The entry point is [`find_asset`], which looks up an embedded file by its path.
 //!
-//! The console's sources are in `web`. The script `tools/console` builds them into `dist`. That
+//! The console's sources are in `web/`. The script `tools/console` builds them into `dist/`. That
 //! directory is committed, so that building tenfour does not require Node.js.
 
 /// A static file of the console.

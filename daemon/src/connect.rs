@@ -16,15 +16,15 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum delay between attempts after an error that an operator must fix.
 const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// How long to wait before warning that the cluster is not bootstrapped. A new cluster always needs
-/// a moment.
+/// How long to wait before warning that the cluster is not bootstrapped. The delay avoids a warning
+/// during the normal startup of a new cluster.
 const BOOTSTRAP_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// Default data directory of `tenfour up`, which runs a cluster on a single machine.
 const DEFAULT_DATA_DIR: &str = "tenfour-data";
 /// Configuration files in `/etc/tenfour` that commands try, in order. `gateway.toml` comes first,
 /// because some commands need the path of the master key file or of the metrics socket. `meta.toml`
-/// and `node.toml` have neither.
+/// and `node.toml` contain neither path.
 const CONFIG_FILE_SEARCH_ORDER: [&str; 4] =
     ["gateway.toml", "cluster.toml", "meta.toml", "node.toml"];
 
@@ -83,9 +83,8 @@ pub struct ClusterLocation {
 }
 
 impl ClusterLocation {
-    /// Returns the cluster's connection settings, which are its `[cluster]` section. Also applies
-    /// the section's process-wide options, such as `timeout_scale` and the feature level, to this
-    /// process.
+    /// Returns the `[cluster]` section, which holds the cluster's connection settings. Also applies
+    /// its process-wide options, such as `timeout_scale` and `level`, to this process.
     pub fn load_cluster_section(&self) -> Result<ClusterSection> {
         let (mut section, config_path) = match &self.config_path {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
@@ -128,8 +127,8 @@ pub fn read_local_cluster_section(data_dir: &Path) -> Result<ClusterSection> {
     ))
 }
 
-/// Builds the `[cluster]` section for a single-machine cluster. `plan` holds the cluster's id and
-/// addresses, as saved by `tenfour up`.
+/// Builds the `[cluster]` section for a single-machine cluster. `plan` holds the cluster id and the
+/// replica addresses that `tenfour up` saved.
 pub(crate) fn cluster_section_from_plan(
     data_dir: &Path,
     plan: &Plan,
@@ -299,8 +298,8 @@ mod tests {
                 && wrong_key_error.contains("cluster.key"),
             "{wrong_key_error}"
         );
-        // With backoff, the attempts start no earlier than 0, 100, 300, 700, 1,500 and 3,100 ms.
-        // The sixth attempt is past the 2 s deadline, so there is no seventh.
+        // With backoff, the attempts start no earlier than 0, 100, 300, 700, 1500 and 3100 ms. The
+        // sixth attempt is past the 2 s deadline, so there is no seventh.
         assert!(
             (1..=6).contains(&attempt_count.load(Ordering::Relaxed)),
             "expected 1 to 6 connection attempts with backoff, but counted {attempt_count:?}"

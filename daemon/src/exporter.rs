@@ -28,7 +28,7 @@ use tokio::time::timeout;
 /// 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for each of the two slow steps of a scrape: waiting for node heartbeats, and scanning
-/// for shards that are on the wrong disk. The `timeout_scale` option does not apply, because
+/// for shards that are on the wrong disk. It is not multiplied by `timeout_scale`, because
 /// Prometheus's own timeout is fixed.
 const SCRAPE_STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const BUCKET_USAGE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,7 +48,7 @@ pub struct ExporterArguments {
     buckets: usize,
 }
 
-/// The sources that a scrape queries.
+/// The cluster and metadata connection that scrapes query.
 struct Exporter {
     cluster_location: ClusterLocation,
     cluster_section: ClusterSection,
@@ -129,8 +129,9 @@ impl Exporter {
             LifecycleProgress::fetch(metadata),
         );
         let health = health?;
-        // This must be the last await. On a timeout, `scrape` adds a health state of its own to the
-        // page, which would conflict with one that `page.add_health` had already added.
+        // Do not await after this call. If the scrape times out at an await, `scrape` adds its own
+        // health state to the page. That state would conflict with one already added by
+        // `page.add_health`.
         self.add_bucket_metrics(metadata, page).await;
         page.add_health(&health);
         page.add_backups(&backups);

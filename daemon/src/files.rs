@@ -33,8 +33,8 @@ pub fn free_bytes(path: &Path) -> Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Atomically writes a file that only its owner can read: writes a temporary file, syncs it,
-/// renames it, and syncs the directory.
+/// Atomically and durably writes a file that only its owner can read. Not safe for concurrent
+/// writers, because the temporary file has a fixed name.
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     let Some(dir) = path.parent() else {
         bail!(

@@ -1,11 +1,11 @@
 //! Resolves listen addresses, which operators give as IP addresses or host names.
 //!
-//! A host name is resolved immediately, and must resolve to an address of this machine. A loopback
-//! address is accepted only for the name `localhost`.
+//! A host name is resolved immediately, and must resolve to an address of this machine. Only the
+//! name `localhost` may resolve to a loopback address.
 //!
-//! On some systems, such as Debian, `/etc/hosts` maps the machine's own name only to loopback.
-//! There, a service that authenticates its peers listens on the wildcard address instead of
-//! failing.
+//! There is one exception. On some systems, such as Debian, `/etc/hosts` maps the machine's own
+//! name only to loopback. A service that authenticates its peers then listens on the wildcard
+//! address instead of failing.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};

@@ -33,9 +33,9 @@ pub async fn with_default_gateway<T>(
     with_gateway(default_gateway_config(section, fabric)?, operation).await
 }
 
-/// Runs `operation` with an in-process gateway, and then shuts the gateway down, even after an error or
-/// a signal. Every gateway holds a lease in the metadata service, and an abandoned lease would
-/// delay garbage collection.
+/// Runs `operation` with an in-process gateway, and then shuts the gateway down, even after an
+/// error or a signal. The shutdown releases the gateway's lease in the metadata service. An
+/// abandoned lease would delay garbage collection.
 pub async fn with_gateway<T>(
     mut config: GatewayConfig,
     operation: impl AsyncFnOnce(&Gateway) -> Result<T>,

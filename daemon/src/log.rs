@@ -1,7 +1,7 @@
 //! Logging to standard error, filtered by level and `tracing` target (module path).
 //!
-//! The systemd journal reads a number in angle brackets at the start of a line as the line's
-//! priority (`sd-daemon(3)`). That prefix is written only when standard error is the journal.
+//! If standard error is the systemd journal, each line starts with its priority in angle brackets,
+//! such as `<3>`. See `sd-daemon(3)`.
 //!
 //! The level and format can change at run time. The configuration file takes precedence over the
 //! environment.
@@ -39,9 +39,9 @@ const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hy
 /// library also logs every rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
-/// Crates that were split after an earlier release, each with the new crates that came from it. A
-/// log filter that names the original crate also applies to the new crates, so existing filters
-/// keep working.
+/// Maps each crate that has been split to the new crates that came from it. A log filter that names
+/// the original crate also applies to the new crates, so filters written for earlier releases keep
+/// working.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -152,7 +152,7 @@ pub fn init(default_level: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes a message for the user to standard error, bypassing the log filter. Write errors are
+/// Writes a message for the user to standard error, bypassing the log filter. A failure to write is
 /// ignored.
 pub fn report_info(text: &str) {
     write_to_stderr(Level::INFO, text);
@@ -357,16 +357,16 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
             None => explicit_filter.with_default(level),
         };
     }
-    // Add the explicit directives last. A directive for a new crate then overrides the level that
-    // the crate inherits from its original crate.
+    // Add the explicit directives last, so that they override the levels that new crates inherit
+    // through `SPLIT_CRATES`.
     inherited_filter.extend(explicit_filter.iter());
     let merged_filter =
         inherited_filter.with_default(explicit_filter.default_level().unwrap_or(LevelFilter::OFF));
     Ok(merged_filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
-/// Returns the equivalents of `target` in the crates that were split from its crate. For example,
-/// `tenfour_cli::process` yields `tenfour_daemon::process`.
+/// Maps the log target `target` to the same module in each crate that was split from its crate. For
+/// example, `tenfour_cli::process` yields `tenfour_daemon::process`.
 fn targets_in_split_crates(target: &str) -> impl Iterator<Item = String> {
     let (target_crate, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let split_crates = SPLIT_CRATES

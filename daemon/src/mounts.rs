@@ -136,7 +136,7 @@ pub fn require_declared_mounts_present(dir: &Path) -> Result<()> {
 
 /// Fails if `dir` is at or below a mount point where nothing is mounted. Checks the declared mount
 /// points, and also directories below `/mnt` or `/media` that look like mount points. Call this
-/// before creating a shard store or a metadata store in `dir`.
+/// before storing shards or metadata in a new `dir`.
 pub fn require_disk_mounted(dir: &Path) -> Result<()> {
     DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_disk_mounted())
 }
@@ -201,13 +201,13 @@ impl<'a> DirLocation<'a> {
         Ok(())
     }
 
-    /// Returns whether `dir` looks like it is at or below an unmounted mount point. This applies
-    /// only to paths below `/mnt` or `/media`.
+    /// Returns whether `dir` appears to be at or below a mount point where nothing is mounted. Only
+    /// paths below `/mnt` or `/media` are considered.
     ///
-    /// Walks up from `dir` to the first directory that exists, stopping short of `/mnt` or
-    /// `/media`. Returns true if that directory is empty, or if there is none.
+    /// Finds the nearest existing directory among `dir` and its ancestors, stopping before `/mnt`
+    /// or `/media`. Returns true if that directory is empty, or if there is none.
     ///
-    /// Exception: `dir` itself may exist and be empty if it is two or more levels below `/mnt` or
+    /// Exception: returns false if `dir` itself exists and is two or more levels below `/mnt` or
     /// `/media`. The operator is then assumed to have created it on purpose.
     fn looks_unmounted(&self) -> bool {
         let Some(relative_path) = MOUNT_POINT_PARENTS

@@ -10,8 +10,8 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::stripes::fetch_stripe_page;
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// Number of stripes fetched and verified per batch. The metadata service stores one row per
-/// stripe.
+/// Number of stripe rows fetched and verified per batch. A row is the metadata service's record of
+/// one stripe.
 const STRIPES_PER_BATCH: u32 = 1024;
 
 /// Summary of the stripes' widths. A stripe's width is its number of intact shards.
@@ -77,8 +77,8 @@ async fn verify_rows(
             .zip(intact_counts)
             .partition(|(row, intact_count)| *intact_count == row.shape().total_shard_count());
         // A shard that seems to be missing may have been moved, or deleted with its object, after
-        // the stripe's row was read. So reread the rows of degraded stripes. If a stripe now has
-        // more shards on running nodes than were found intact, verify it once more.
+        // the stripe's row was read. So reread the rows of degraded stripes. If a new row places
+        // more shards on running nodes than were found intact, verify that stripe once more.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
         let (confirmed_degraded_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
@@ -109,9 +109,8 @@ fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     row.shards().filter(is_reachable).count()
 }
 
-/// Rereads each stripe's shard locations from the metadata service, and drops stripes that were
-/// deleted. The number paired with each row is its intact shard count, which is passed through
-/// unchanged.
+/// Rereads each stripe's shard locations from the metadata service, and omits stripes that were
+/// deleted. Each row's intact shard count is passed through unchanged.
 async fn refresh_rows(
     metadata: &Metadata,
     rows_with_intact_counts: Vec<(StripeRow, usize)>,

@@ -21,7 +21,7 @@ const DCB_ATTR_IEEE_PFC: u16 = 2;
 const DCB_ATTR_IEEE_APP_TABLE: u16 = 3;
 const DCB_ATTR_IEEE_APP: u16 = 1;
 const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
-/// Size of `struct nlmsghdr`. It is followed by a `struct dcbmsg`, whose size is
+/// Size of `struct nlmsghdr`. In a message, it is followed by a `struct dcbmsg` of
 /// `DCB_HEADER_BYTES`.
 const NETLINK_HEADER_BYTES: usize = 16;
 const DCB_HEADER_BYTES: usize = 4;
@@ -41,7 +41,7 @@ pub struct TrafficClasses {
     pub dscp_to_priority: BTreeMap<u8, u8>,
 }
 
-/// Queries the kernel for the traffic classes of `interface_name`.
+/// Queries the kernel for the DCB settings of `interface_name`.
 pub fn query_traffic_classes(interface_name: &str) -> io::Result<TrafficClasses> {
     let socket = socket_with(
         AddressFamily::NETLINK,
@@ -118,9 +118,11 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     Ok(classes)
 }
 
-/// Parses `struct ieee_pfc`. The priority mask is at offset 1. The counts of pause frames sent are
-/// at offset 8, and the counts of those received at offset 72. Each is an array with one `u64` per
-/// priority.
+/// Parses `struct ieee_pfc`, which has these fields:
+///
+/// - at offset 1, the bitmask of priorities;
+/// - at offset 8, the counts of pause frames sent, one `u64` per priority;
+/// - at offset 72, the counts of pause frames received, in the same form.
 fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));

@@ -259,8 +259,8 @@ fn check_file_system(host_root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         return findings;
     };
     let device_name = &block_device.name;
-    // `write_cache` is the kernel's view of the disk's cache. If it says "write through", the
-    // kernel sends no flushes (Documentation/ABI/stable/sysfs-block).
+    // `write_cache` shows what the kernel assumes about the disk's cache. If it says "write
+    // through", the kernel sends no flushes (Documentation/ABI/stable/sysfs-block).
     let kernel_cache_mode = block_device
         .disk_sysfs_dir
         .read_text("queue/write_cache")
@@ -355,8 +355,8 @@ mod tests {
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
     /// Runs the checks for a host that has a metadata replica, and a node with the directories
-    /// `node_dirs`. All directories are on `sda1`, except those under `/srv`, which are on the root file
-    /// system. `extra_files` adds to or overrides the host's files.
+    /// `node_dirs`. Directories under `/mnt/disk-1` and `/mnt/disk-2` are on `sda1`. All others are
+    /// on the root file system. `extra_files` adds to or overrides the host's files.
     fn run_checks(
         extra_files: &[(&str, &str)],
         node_dirs: &[&str],

@@ -5,9 +5,9 @@
 //! module for each subject, such as `devices`, `disks` and `limits`. The `pair` module checks the
 //! network path between two hosts.
 //!
-//! Each check reads files under a `HostRoot`, which is `/`, or a mock directory in tests. It
-//! returns its results as `Finding`s. No check changes anything. A check that cannot be run is
-//! reported as a finding too.
+//! Checks read system files through a `HostRoot`, which stands for `/` or, in tests, for a mock
+//! directory. They change nothing, and return their results as `Finding`s. A check that cannot be
+//! run is reported as a finding too.
 
 mod block_device;
 mod dcb;
@@ -52,8 +52,8 @@ pub struct DoctorArguments {
     /// --serve` must be running on the other host.
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
-    /// Respond to `tenfour doctor --peer` on other hosts until Ctrl-C. Without an address, listen
-    /// on port 9301.
+    /// Respond to `tenfour doctor --peer` from other hosts, until interrupted with Ctrl-C. Listens
+    /// on port 9301 if no address is given.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN_ADDRESS, conflicts_with = "peer",
           value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,

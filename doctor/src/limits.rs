@@ -299,8 +299,8 @@ fn check_huge_pages(
         );
         return Some(Finding::ok(TOPIC, text));
     }
-    // RDMA buffers are shared memory that requests transparent huge pages (THP) with `madvise`. It
-    // is therefore enough to set `shmem_enabled` to `advise`. See
+    // RDMA buffers are in shared memory, and request transparent huge pages (THP) with `madvise`.
+    // It is therefore enough to set `shmem_enabled` to `advise`. See
     // Documentation/admin-guide/mm/transhuge.rst in the kernel.
     let thp_path = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
     let Some(thp_modes) = host_root.read_text(thp_path) else {

@@ -11,7 +11,7 @@ const TOPIC: &str = "link";
 /// Smallest Ethernet MTU that allows 4 KiB RDMA payloads. The kernel reserves 96 bytes for headers
 /// (`iboe_get_mtu` in include/rdma/ib_addr.h).
 pub const MTU_MIN: u64 = 4096 + 96;
-/// `MTU_MIN` rounded up, as recommended in the manual.
+/// The MTU that the manual recommends: `MTU_MIN`, rounded up.
 const MTU_RECOMMENDED: u64 = 4200;
 
 /// Runs all link checks. Unless the configuration requires RDMA, fatal findings become warnings,
@@ -153,8 +153,7 @@ fn check_inactive_port(
     }
 }
 
-/// Whether the interface is administratively down, which means that its lowest flag bit (`IFF_UP`)
-/// is clear.
+/// Whether the interface is administratively down, that is, its `IFF_UP` flag (bit 0) is clear.
 fn is_admin_down(host_root: &HostRoot, interface_name: &str) -> bool {
     let flags_hex = host_root.read_text(format!("sys/class/net/{interface_name}/flags"));
     let flags =

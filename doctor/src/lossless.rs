@@ -100,9 +100,10 @@ fn check_card_qos(
     dscp: u8,
     dcb_settings_result: io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    // If NVIDIA's driver package is installed, it provides `mlnx_qos` and shows the trust mode in
-    // sysfs. With the in-kernel driver, the card trusts DSCP as soon as at least one DSCP value is
-    // mapped to a priority (kernel commit "net/mlx5e: Add dcbnl dscp to priority support").
+    // The way to find the trust mode depends on the driver. NVIDIA's driver package shows it in
+    // sysfs, and also provides the `mlnx_qos` tool. With the in-kernel driver, the card trusts DSCP
+    // as soon as at least one DSCP value is mapped to a priority (kernel commit "net/mlx5e: Add
+    // dcbnl dscp to priority support").
     let has_mlnx_qos = host_root.exists("usr/bin/mlnx_qos");
     let trust_mode = host_root.read_text(format!("sys/class/net/{interface}/qos/trust"));
     let dcb_settings = match dcb_settings_result {

@@ -7,9 +7,9 @@ use super::root::HostRoot;
 use std::fs;
 
 const TOPIC: &str = "pci";
-/// Constants from the kernel's include/uapi/linux/pci_regs.h. `ACS_REDIRECT_BITS` are bits of the
-/// ACS control register. If one is set, the bridge sends peer-to-peer traffic through the root
-/// complex.
+/// Constants from the kernel's include/uapi/linux/pci_regs.h. `ACS_REDIRECT_BITS` is a mask for the
+/// ACS control register. If any of those bits is set, the bridge sends peer-to-peer traffic through
+/// the root complex.
 const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS_CAPABILITY_ID: u32 = 0x0d;
 const ACS_CONTROL_OFFSET: usize = 6;

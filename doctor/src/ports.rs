@@ -107,12 +107,12 @@ fn check_endpoint(
                  another port, or stop that process",
                 process.pid
             );
-            // Suggest the commands that stop the other process only as shell comments, since
+            // Commands that stop the other process are suggested only as shell comments, since
             // someone may depend on that process.
             Finding::fatal(TOPIC, text).with_fix(match process.systemd_service(host_root) {
-                // If Docker publishes the port, only suggest a command that shows the container.
-                // docker-proxy belongs to the Docker service, and stopping that would stop every
-                // container.
+                // If Docker publishes the port, suggest a command that shows the container instead.
+                // `docker-proxy` belongs to the Docker service, and stopping that service would
+                // stop every container.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("# systemctl disable --now {service}"),
                 None => format!("# kill {}", process.pid),
@@ -165,8 +165,8 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
 
 /// Returns this host's IP addresses, or an empty list if they cannot be read.
 fn read_local_ips(host_root: &HostRoot) -> Vec<IpAddr> {
-    // In `/proc/net/fib_trie`, a local address takes two lines: one such as `|-- 10.0.0.4`, and
-    // then `/32 host LOCAL`.
+    // In `/proc/net/fib_trie`, a local address appears as a line such as `|-- 10.0.0.4`, followed
+    // by the line `/32 host LOCAL`.
     let fib_trie = host_root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = fib_trie.lines().map(str::trim).collect();
     let is_local_route = |line_pair: &&[&str]| {

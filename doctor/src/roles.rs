@@ -160,8 +160,8 @@ impl HostConfig {
 }
 
 /// Returns whether the file at `config_path` can configure the role `T::ROLE`. The file shared by
-/// all hosts can configure every role. A single process's file configures one role, which is
-/// recognised by the options that it contains.
+/// all hosts can configure every role. A single process's file configures only one role, which is
+/// inferred from the options in the file.
 fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
     let table = config::read_table(config_path)?;
     let file_role = match () {

@@ -6,8 +6,8 @@ use super::root::HostRoot;
 
 const KERNEL_TOPIC: &str = "kernel";
 const CLOCK_TOPIC: &str = "clock";
-/// Process names of time synchronisation daemons. The kernel truncates these names to 15
-/// characters.
+/// Process names of time synchronisation daemons, truncated to 15 characters as the kernel reports
+/// them.
 const TIME_DAEMON_NAMES: [&str; 6] = [
     "chronyd",
     "ntpd",

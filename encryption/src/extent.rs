@@ -2,8 +2,8 @@
 //! into separately authenticated 64 KiB chunks, called packages, so that a range can be read
 //! without decrypting the whole extent.
 //!
-//! An object's manifest (its list of extents) records each extent's length in plaintext bytes. The
-//! stored extent is longer, by [`TRAILER_BYTES`] per package (see [`stored_bytes`]).
+//! An object's metadata records the plaintext length of each extent. The stored extent is longer,
+//! by [`TRAILER_BYTES`] per package (see [`stored_bytes`]).
 //!
 //! A package decrypts only at the position where it was encrypted. The extent's key is derived from
 //! the object's data key, the stripe id and the extent's offset in the stripe. Each package's
@@ -13,10 +13,10 @@
 //! Invariant: no nonce is reused with the same key. Each derived key belongs to one offset of one
 //! stripe, and a stripe is written only once.
 //!
-//! A derived key can still repeat if a rollback causes a stripe id to be issued twice. This can
-//! happen when metadata replicas are restored from old copies of their data directories, or when a
-//! machine snapshot is resumed twice. Even then the nonces differ, because each encryption of an
-//! extent starts from a random nonce.
+//! A derived key can still repeat if a stripe id is issued twice. This can happen when metadata
+//! replicas are restored from old copies of their data directories, or when a machine snapshot is
+//! resumed twice. Even then the nonces differ, because each encryption of an extent starts from a
+//! random nonce.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -199,7 +199,7 @@ impl ExtentDecryptor {
         ));
         let parse_nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
-            // Skip the tag check. This is a deliberate bug that only tests enable. AES-GCM uses
+            // This deliberate bug, which only tests enable, skips the tag check. AES-GCM uses
             // counter mode, so encrypting the ciphertext again yields the plaintext.
             let ignored_tag = &mut [0; TAG_BYTES];
             let result = self.extent_key.seal_out_of_place_scatter(

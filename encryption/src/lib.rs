@@ -4,9 +4,8 @@
 //! Data is encrypted before it is erasure-coded, so storage nodes, scrub and repair never see
 //! plaintext.
 //!
-//! Start at [`extent`], which encrypts the part of an object that is stored in one stripe.
-//! [`data_key`] defines the per-object keys, and [`wrap`] defines the keys that encrypt the data
-//! keys.
+//! Start reading at [`extent`], which encrypts the part of an object that is stored in one stripe.
+//! [`data_key`] defines the per-object keys, and [`wrap`] defines the keys that encrypt them.
 
 pub mod data_key;
 pub mod extent;

@@ -1,5 +1,6 @@
 //! Checks that decryption rejects forged packages. A package is a separately authenticated chunk of
-//! ciphertext. A forgery modifies, moves, drops or replays one.
+//! an extent, which is the part of an object that is stored in one stripe. A forgery modifies,
+//! moves, drops or replays a package.
 //!
 //! The `planted-bugs` feature adds deliberate bugs, each of which disables one check. With that
 //! feature, the test also verifies that each bug makes decryption accept the corresponding forgery.
@@ -17,12 +18,10 @@ const PACKAGE_COUNT: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Forgery {
-    /// One bit is flipped.
     FlippedBit,
     /// A package is replaced by the one at the same position in an earlier stripe of the same
     /// object or upload.
     ReplayedPackage,
-    /// Two packages are swapped.
     SwappedPackages,
     /// The last package is dropped, and the extent's length is reduced to match.
     Truncated,

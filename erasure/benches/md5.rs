@@ -1,6 +1,6 @@
-//! Compares multi-stream MD5 with hashing the streams one after another. The sequential baselines
-//! are the `md-5` crate and this crate's single-stream MD5. Measurements are interleaved in one
-//! process on the same buffers, and reported as aggregate GB/s.
+//! Compares hashing several MD5 streams in parallel with hashing them one after another. The
+//! sequential baselines are the `md-5` crate and this crate's single-stream MD5. All variants take
+//! turns in one process, on the same buffers. Results are the total GB/s of all streams.
 //!
 //! Run with `cargo bench -p tenfour-erasure --bench md5`. The ratios are more reliable than the
 //! absolute values.

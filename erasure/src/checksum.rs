@@ -1,9 +1,11 @@
-//! Block checksums for shards. A shard's payload is divided into blocks of `CRC_BLOCK_BYTES`, and
-//! each block has one CRC-64/NVME.
+//! Block checksums (*sums*) for shards. A shard's payload is divided into blocks of
+//! `CRC_BLOCK_BYTES`, and each block's checksum is its CRC-64/NVME.
 //!
 //! CRC-64/NVME is the checksum that S3 clients send by default. The block CRCs can be combined into
-//! the object's CRC without a second pass over the data. A CRC detects only accidental corruption.
-//! Other modules detect tampering with a BLAKE3 digest over the block CRCs.
+//! the object's CRC without a second pass over the data.
+//!
+//! A CRC detects only accidental corruption. Other modules detect tampering with a BLAKE3 digest
+//! over the block CRCs.
 //!
 //! Invariant: a [`BlockSums`] never allocates and never holds more than `CRC_BLOCKS_MAX` values.
 
@@ -23,8 +25,8 @@ pub fn crc64(bytes: &[u8]) -> u64 {
     crc_fast::checksum(Crc64Nvme, bytes)
 }
 
-/// Returns the CRC of two concatenated byte strings. `a` is the CRC of the first string. `b` is the
-/// CRC of the second string, and `b_bytes` is its length.
+/// Returns the CRC of two concatenated byte strings, given the CRC of each string and the length of
+/// the second.
 #[must_use]
 pub const fn crc64_combine(a: u64, b: u64, b_bytes: u64) -> u64 {
     if b_bytes == 0 {
@@ -46,14 +48,14 @@ const fn multiply_polynomials(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// Lookup table for `shift_factor`, which then needs only one multiplication per hexadecimal digit
-/// of its byte count.
+/// Lookup table for `shift_factor`. With the table, that function needs only one multiplication per
+/// hexadecimal digit of its byte count.
 ///
 /// Entry `[place][digit]` is `x^(8 · n)`, where `n = digit · 16^place`. Multiplying a CRC by this
 /// factor shifts it past `n` bytes.
 static SHIFT_FACTORS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
-    // `base` is `x^(8 · 16^place)`, which starts as x^8.
+    // `base` is `x^(8 · 16^place)`, so it starts as `x^8`.
     let mut base = 1 << (63 - 8);
     let mut place = 0;
     while place < powers.len() {
@@ -110,8 +112,8 @@ fn shift_by_block(crc: u64) -> u64 {
     product
 }
 
-/// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload
-/// longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::can_hold`] first.
+/// Computes the block CRCs of a shard's payload. Only the first `CRC_BLOCKS_MAX` blocks are
+/// processed, so check the payload's length with [`BlockSums::can_hold`] first.
 #[must_use]
 pub fn block_sums(bytes: &[u8]) -> BlockSums {
     let mut sums = BlockSums::new();

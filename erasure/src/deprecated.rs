@@ -1,4 +1,4 @@
-//! Deprecated names from release 0.1.0. Programs that use them must keep compiling.
+//! Deprecated names from release 0.1.0, kept so that existing programs still compile.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -44,9 +44,8 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
 /// Exponential and logarithm tables for the generator 2.
 ///
 /// These tables occupy only a dozen cache lines. A table of all 256×256 products would save a step
-/// per multiplication, but it would be evicted from the L1 cache whenever a stripe is encoded.
-/// Computing the coefficients of a reconstruction takes hundreds of lookups, which would then miss
-/// the cache.
+/// per multiplication, but encoding a stripe would evict it from the L1 cache. The hundreds of
+/// lookups needed to plan a reconstruction would then be cache misses.
 static POWER_TABLES: PowerTables = build_power_tables();
 
 struct PowerTables {

@@ -10,7 +10,7 @@ use crate::{
     BlockSums, Codec, CodecError, all_codecs, block_sums, crc64, crc64_of_blocks, verify_blocks,
 };
 
-/// Limit on the shard length, in multiples of `UNIT_BYTES`, so that a case takes only microseconds.
+/// Limit on the shard length, in units of `UNIT_BYTES`, so that a case takes only microseconds.
 const SHARD_UNITS_MAX: usize = 20;
 const UNIT_BYTES: usize = 64;
 /// Byte value with which the output buffers and their surroundings are filled, so that stray writes

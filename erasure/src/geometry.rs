@@ -1,9 +1,9 @@
 //! Maps an object's bytes to positions in a stripe's data shards. A stripe is a part of an object
-//! that is erasure-coded as one unit.
+//! that is erasure-coded as one unit. This module only does arithmetic, and owns no buffers.
 //!
-//! This module only does arithmetic, and owns no buffers. Data shard `i` holds `shard_bytes`
-//! contiguous bytes of the stripe, starting at offset `i * shard_bytes`. A byte range therefore
-//! touches as few shards as possible. The end of the stripe is padded with zeros.
+//! Data shard `i` holds `shard_bytes` contiguous bytes of the stripe, starting at offset `i *
+//! shard_bytes`. A byte range therefore touches as few shards as possible. The end of the stripe is
+//! padded with zeros.
 //!
 //! The alternative is to interleave the data across the shards in 64 KiB units. That would improve
 //! the encoder's cache hit rate, but it would spread a 1 MiB range over ten nodes. In measurements,

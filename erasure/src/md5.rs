@@ -1,5 +1,5 @@
-//! MD5 of one stream, or of many streams in parallel. S3 clients expect an object's MD5 as its
-//! ETag. MD5 provides no security here, because tampering is detected with BLAKE3.
+//! MD5 of one stream, or of many streams in parallel. MD5 is needed because S3 clients expect it as
+//! an object's ETag. tenfour does not rely on it for security, and detects tampering with BLAKE3.
 //!
 //! MD5 of a single stream takes 40 times as long as erasure coding the same data. However, hashing
 //! 16 streams takes hardly longer than hashing one. Callers with several streams should therefore
@@ -45,9 +45,9 @@ impl Md5 {
         self.start_partial_block(tail);
     }
 
-    /// Like [`update`](Self::update), but also returns the CRC-64/NVME of the stream up to the end
-    /// of `bytes`. `previous_crc` is the CRC of the bytes before `bytes`. This costs little more
-    /// than the MD5 alone.
+    /// Like [`update`](Self::update), but also extends the stream's CRC-64/NVME over `bytes`, and
+    /// returns the new CRC. `previous_crc` is the CRC of the stream so far. The CRC adds little to
+    /// the cost of the MD5.
     #[must_use]
     pub fn update_with_crc(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_partial_block(bytes);
@@ -140,15 +140,14 @@ impl fmt::Debug for Md5 {
     }
 }
 
-/// Hashes several streams in parallel, one per SIMD lane. It wraps a *kernel*, which is the MD5
-/// implementation for one instruction set.
+/// Hashes several streams in parallel, one per SIMD lane.
 #[derive(Debug)]
 pub struct Md5Lanes {
     kernel: Box<dyn Kernel>,
 }
 
 impl Md5Lanes {
-    /// Returns a hasher with the fastest kernel that runs on this machine and passes the self-test.
+    /// Returns the fastest hasher that runs on this machine and passes a self-test.
     #[must_use]
     pub fn best() -> Self {
         let verified_kernel = Self::all().into_iter().find(Self::passes_self_test);
@@ -157,9 +156,9 @@ impl Md5Lanes {
         })
     }
 
-    /// Whether the kernel gives the same digests as sequential hashing. This is checked at run
-    /// time, because the kernel may never have been tested on this processor. Wrong digests would
-    /// cause valid uploads to be rejected.
+    /// Whether this hasher gives the same digests as sequential hashing. This is checked at run
+    /// time, because its SIMD code may never have been tested on this processor. Wrong digests
+    /// would cause valid uploads to be rejected.
     fn passes_self_test(&self) -> bool {
         let test_pattern: Vec<u8> = (0..=u8::MAX)
             .cycle()
@@ -186,7 +185,7 @@ impl Md5Lanes {
             })
     }
 
-    /// Returns one hasher for each kernel that this machine can run, fastest first.
+    /// Returns one hasher for each instruction set that this machine supports, fastest first.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let mut kernels: Vec<Box<dyn Kernel>> = vec![Box::new(kernel::Portable4)];
@@ -206,7 +205,7 @@ impl Md5Lanes {
             .collect()
     }
 
-    /// Returns the name of the kernel's instruction set.
+    /// Returns the name of the instruction set that this hasher uses.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.kernel.name()

@@ -1,5 +1,5 @@
-//! Computes a plan, which holds the coefficients that reconstruct the lost shards of a 10+4
-//! Reed-Solomon stripe. All sums and products are in GF(2^8).
+//! Computes reconstruction plans. A plan holds the coefficients that rebuild the lost shards of a
+//! 10+4 Reed-Solomon stripe. All sums and products are in GF(2^8).
 //!
 //! Only lost *data* shards need a matrix inversion, and that matrix is at most 4×4. The inversion
 //! takes well under a microsecond, which is less than locking a shared cache would take. Plans are
@@ -70,11 +70,11 @@ impl ReconstructionPlan {
         }
     }
 
-    /// Returns the data shards and the stored parity shards to pass to the kernel for the syndrome
-    /// form.
+    /// Returns the data shards and the stored parity shards to pass to the SIMD kernel for the
+    /// syndrome form.
     ///
     /// That form needs zeros in place of each lost shard. To avoid a buffer of zeros, some present
-    /// shard is passed instead. This shard is called the *filler*, and it cancels out of the
+    /// shard is passed instead. The substitute is called a *filler*, and it cancels out of the
     /// result.
     ///
     /// Suppose that filler `f` replaces lost data shard `n`. This adds `f` times column `n` of the
@@ -82,8 +82,9 @@ impl ReconstructionPlan {
     /// all other results are unaffected. Adding `f` to that one result cancels the error. The same
     /// holds for a requested parity shard, whose filler affects only its own syndrome.
     ///
-    /// The kernel always adds `stored_parity[i]` to output `i`. The filler for the shard that
-    /// output `i` rebuilds must therefore be `stored_parity[i]`.
+    /// The kernel always adds `stored_parity[i]` to output `i`. Each requested shard therefore has
+    /// its own filler. For output `i`, the filler is `stored_parity[i]`, so that the kernel's
+    /// addition cancels it.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
         present_shards: &[Option<&'a [u8]>; TOTAL_SHARDS],
@@ -117,12 +118,11 @@ impl ReconstructionPlan {
 pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 
 /// A faster plan for four lost shards that belong to four different pairs. A pair is the shards
-/// `2k` and `2k + 1`. A lost shard's *partner* is the other shard of its pair. Each lost shard is
-/// computed as its partner plus a correction.
+/// `2k` and `2k + 1`. A pair is *intact* if it has lost neither shard. A lost shard's *partner* is
+/// the other shard of its pair. Each lost shard is computed as its partner plus a correction.
 ///
-/// Number the pairs from 7 (shards 0 and 1) down to 1 (shards 12 and 13). For the pair of shards
-/// `2k` and `2k + 1`, let `a` be the sum of its two shards. Let `m` be its second shard, or its
-/// surviving shard if one is lost.
+/// The pair of shards `2k` and `2k + 1` has the pair number `7 - k`. Let `a` be the sum of a pair's
+/// two shards. Let `m` be shard `2k + 1` if the pair is intact, and the surviving shard otherwise.
 ///
 /// Each pair has two weights in GF(2^8). The weights are linear in the pair number: `weights(x ^ y)
 /// = weights(x) ^ weights(y)`. For each of the two weights, every stripe satisfies the two
@@ -130,14 +130,13 @@ pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 ///
 /// The correction of a lost shard is the `a` of its pair. The equations give the four corrections
 /// as linear combinations of five known terms. Three terms are the `a` values of the three intact
-/// pairs, which have lost no shard. The other two are the sums of `weight · m` over all seven
-/// pairs, one sum per weight.
+/// pairs. The other two are the sums of `weight · m` over all seven pairs, one sum per weight.
 ///
 /// Those two sums can be computed without a table of weights. Choose three pair numbers as a basis,
-/// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number. For
-/// each pair, add its `m` to the partial sums of the basis numbers whose XOR is its number.
-/// Finally, multiply the third partial sum by each of `third_basis_coefficients`. Add the first
-/// product to the first partial sum, and the second product to the second.
+/// and keep one partial sum for each. Write every pair number as an XOR of basis numbers, and add
+/// that pair's `m` to the partial sum of each of those basis numbers. Finally, multiply the third
+/// partial sum by each of `third_basis_coefficients`. Add the first product to the first partial
+/// sum, and the second product to the second.
 #[derive(Debug)]
 pub(crate) struct PartnerPlan {
     /// Indices of the source shards: the second shard of each intact pair, then the first shard of
@@ -146,7 +145,7 @@ pub(crate) struct PartnerPlan {
     /// For each partner, the position of its lost shard in the list of requested shards.
     pub output_positions: [usize; PARITY_SHARDS],
     /// Whether the three intact pairs are collinear, meaning that their numbers XOR to 0. If so,
-    /// the basis consists of two of those numbers and the pair number of the first partner.
+    /// the basis consists of two of those numbers and the pair number of the first requested shard.
     /// Otherwise, the basis consists of the three intact pairs' numbers.
     pub is_collinear: bool,
     /// The weights of the third basis number, expressed as a combination of the weights of the
@@ -264,7 +263,8 @@ fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     ]
 }
 
-/// Collects up to four indices, and returns them with their count.
+/// Collects up to four indices into a zero-padded array. Returns the array and the number of
+/// indices in it.
 fn collect_up_to_four(indices: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
     let mut collected_indices = [0; PARITY_SHARDS];
     let mut count = 0;

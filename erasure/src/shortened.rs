@@ -13,7 +13,8 @@ use crate::checksum::BlockSums;
 use crate::codec::{Codec, CodecError};
 
 /// Returns the zeros that replace an omitted data shard. If `shard_bytes` exceeds
-/// `SHARD_BYTES_MAX`, the result is empty, so that the codec returns an error.
+/// `SHARD_BYTES_MAX`, the result is empty. The codec then rejects the stripe, because its shards
+/// differ in length.
 fn zero_shard(shard_bytes: usize) -> &'static [u8] {
     static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; SHARD_BYTES_MAX]);
     ZEROS.get(..shard_bytes).unwrap_or_default()
@@ -38,7 +39,7 @@ pub fn encode_shortened(
 /// reconstructed from any k of its stored shards.
 ///
 /// The parity shards keep the indices 10 to 13. The entries of `present` for omitted data shards
-/// are ignored. The count in [`CodecError::TooFewShards`] includes the omitted shards as present.
+/// are ignored. In [`CodecError::TooFewShards`], omitted shards count as present.
 pub fn reconstruct_shortened(
     codec: &dyn Codec,
     shape: Shape,

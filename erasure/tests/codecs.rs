@@ -105,8 +105,8 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     let mut pattern_count = 0;
     for shape in Shape::all() {
         let is_stored = |shard_index: usize| !(shape.data_shard_count()..10).contains(&shard_index);
-        // A shape is the number of data shards that a stripe stores. The remaining data shards are
-        // omitted. Leave random bytes in them, to check that the codec ignores them.
+        // A stripe of this shape stores only its first `data_shard_count()` data shards. Leave
+        // random bytes in the omitted shards, to check that the codec ignores them.
         let mut stripe = random_stripe(SHARD_BYTES, shape.data_shard_count() as u64);
         let mut expected_stripe = stripe.clone();
         expected_stripe[shape.data_shard_count()..10]
@@ -172,8 +172,7 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     assert_eq!(pattern_count, 4912);
 }
 
-/// `reed-solomon-erasure` can reconstruct the original data from the parity that this crate
-/// computes.
+/// The reference crate is `reed-solomon-erasure`.
 #[test]
 fn reference_crate_reconstructs_from_our_parity() {
     let original_stripe = random_stripe(64 * 5, 3);

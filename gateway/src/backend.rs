@@ -1,6 +1,6 @@
-//! Implements [`Backend`], the storage interface that the API front ends call. The calls go to the
-//! gateway's PUT and GET pipelines and to its metadata client. Their errors are converted to
-//! [`OpError`].
+//! Implements [`Backend`], the storage interface that the API front ends call. Each method
+//! delegates to the gateway's PUT or GET pipeline or to its metadata client, and converts errors to
+//! the types of that interface, such as [`OpError`].
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};
@@ -163,8 +163,8 @@ impl Backend for Gateway {
         let mut lookup = Gateway::look_up_many(self, authorizer, reads).await?;
         if self.import_for_request(authorizer)?.is_some() {
             // The bucket is being imported from another store, so a missing key may still exist
-            // there. Report such keys as not looked up. The caller then reads each one separately,
-            // and that read also checks the other store.
+            // there. Clear the result for each such key. The caller then reads the key separately,
+            // which also checks the other store.
             for object in &mut lookup.open_results {
                 object.take_if(|result| matches!(result, Err(ReadError::NoSuchKey)));
             }

@@ -6,12 +6,12 @@
 //! stripes with a linearizable metadata read. Entries are therefore never stale and need no
 //! invalidation.
 //!
-//! An extent is an object's byte range within one stripe. It is cached in pages (see
-//! [`PagedExtent`]). A page's checksums are verified just before the page is sent. Sending then
-//! copies data that is still in the CPU cache.
+//! An extent is the part of an object that is stored in one stripe. It is cached in pages (see
+//! [`PagedExtent`]). A page's checksums are verified just before it is sent, so the send finds the
+//! data still in the CPU cache.
 //!
 //! Two mechanisms make the cache scan-resistant. The [`AdmissionFilter`] admits a range only on its
-//! second read, and the `quick_cache` crate evicts entries with hits last.
+//! second read. The `quick_cache` crate evicts entries that have had no hits first.
 //!
 //! The cache does not use RDMA-registered memory, so that it never competes with requests for
 //! buffers. Cached data is copied once on its way to the client, as in any other read.
@@ -44,8 +44,8 @@ const BYTES_PER_TABLE_PARTITION: usize = 64 * PAGE_BYTES;
 const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
-/// Sizes the [`AdmissionFilter`]: it remembers `capacity / BYTES_PER_FILTER_ENTRY` ranges, but at
-/// least [`FILTER_ENTRIES_MIN`].
+/// The [`AdmissionFilter`] remembers one range for this many bytes of cache capacity, but at least
+/// [`FILTER_ENTRIES_MIN`] ranges.
 const BYTES_PER_FILTER_ENTRY: usize = 64 << 10;
 const FILTER_ENTRIES_MIN: usize = 1 << 16;
 
@@ -65,8 +65,8 @@ pub(crate) struct StripeRange {
     pub(crate) end: u32,
 }
 
-/// An extent, divided into pages of [`PAGE_BYTES`] counted from its start. Each page is cached
-/// separately.
+/// An extent, divided into pages of [`PAGE_BYTES`]. The first page begins at the start of the
+/// extent. Each page is cached separately.
 #[derive(Clone, Copy)]
 pub(crate) struct PagedExtent {
     pub(crate) extent: StripeRange,
@@ -124,8 +124,8 @@ impl Weighter<StripeRange, CacheEntry> for ByteWeighter {
 impl ReadCache {
     /// A capacity of 0 disables the cache.
     pub(crate) fn new(capacity_bytes: usize, counters: Arc<GatewayCounters>) -> Self {
-        // A new entry counts against the capacity before the table evicts others to make space for
-        // it. The reserve must therefore hold at least one page.
+        // A new entry counts against the capacity before older entries are evicted to make space
+        // for it. The reserve must therefore hold at least one page.
         let reserve_bytes = (capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR)
             .max(PAGE_BYTES + ENTRY_OVERHEAD_BYTES)
             .min(capacity_bytes / 2);
@@ -183,8 +183,8 @@ impl ReadCache {
             })
     }
 
-    /// Offers freshly read data for caching, one page at a time. `chunks`, concatenated, hold the
-    /// bytes of `range`.
+    /// Offers freshly read data for caching, one page at a time. The concatenation of `chunks` must
+    /// be the bytes of `range`.
     pub(crate) fn offer_pages(
         &self,
         paged_extent: PagedExtent,
@@ -214,7 +214,8 @@ impl ReadCache {
         }
     }
 
-    /// Returns the bytes of `requested_range`, a subrange of `whole_page`, if either range is cached.
+    /// Returns the bytes of `requested_range`, which lies within `whole_page`. The cache may hold
+    /// either the whole page or exactly the requested range.
     fn get(&self, whole_page: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
         let candidate_keys = [whole_page, requested_range]
@@ -243,8 +244,9 @@ impl ReadCache {
         None
     }
 
-    /// Counts a cache miss for `range`, and caches the range if this is its second recent read.
-    /// `slices`, concatenated, hold the range's bytes, which the caller has just read and verified.
+    /// Counts a cache miss for `range`, and caches the range if this is its second recent read. The
+    /// concatenation of `slices` must be the range's bytes, which the caller has just read and
+    /// verified.
     fn offer_range(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
@@ -339,12 +341,14 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// An admission filter: a hash table of recently read ranges.
+/// A hash table of recently read ranges, which decides whether a range is admitted to the cache.
 ///
-/// Each slot remembers two ranges. A range is forgotten once two others have hashed to its slot,
-/// which typically takes tens of thousands of reads. One range per slot would not be enough: two
-/// colliding ranges that are read alternately would keep replacing each other, and never be
-/// admitted. Repeated passes over a training data set read in that pattern.
+/// Each table slot remembers two ranges. A range is forgotten once two others have hashed to its
+/// slot, which typically takes tens of thousands of reads.
+///
+/// With only one range per slot, two colliding ranges that are read alternately would keep
+/// replacing each other and never be admitted. Repeated passes over a training data set read in
+/// that pattern.
 struct AdmissionFilter {
     hasher: RangeHasher,
     /// Each slot holds the 32-bit hash tags of two ranges.

@@ -7,10 +7,11 @@
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
 //! disconnects.
 //!
-//! The gateway holds a lease from the metadata service, and allocates command and stripe ids under
-//! it. Each command or stripe in flight has a ticket, a handle that records its outcome. A command
-//! is decided once it is known to have been applied or rejected. The lease's watermark is the id
-//! below which all commands are decided.
+//! The gateway allocates command ids and stripe ids under a lease from the metadata service. Each
+//! command or stripe in flight has a ticket, which is a handle that records its outcome.
+//!
+//! A command is decided once it is known to have been applied or rejected. The lease's watermark is
+//! the id below which all commands are decided.
 //!
 //! Invariant: a ticket is marked as decided only after the reply has arrived. If a command's
 //! outcome is unknown, its ticket stays open until `PendingCommand::resolve_outcome` has determined
@@ -59,7 +60,7 @@ pub enum CommitError {
     /// The metadata service is unreachable.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
-    /// No reply arrived; the command was applied either completely or not at all.
+    /// No reply arrived. The command was applied either completely or not at all.
     #[error("the outcome of the commit is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
@@ -107,8 +108,8 @@ pub(crate) struct Authorization {
 }
 
 impl Gateway {
-    /// Commits one command to the metadata group of `key`. `make_command` is called again, with a
-    /// new id, if the authorization turns out to be stale.
+    /// Commits one command to the metadata group that owns `key`. If the authorization turns out to
+    /// be stale, `make_command` is called again with a new command id.
     pub async fn commit<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -131,9 +132,9 @@ impl Gateway {
         .map(|(_, success)| success)
     }
 
-    /// Like `commit`, for a command that references stripes which are already written. Fails with
-    /// `NoSuchBucket` if the bucket was deleted and recreated, so that its id differs from
-    /// `expected_bucket_id`.
+    /// Like `commit`, for a command that references stripes that are already written. Fails with
+    /// `NoSuchBucket` if the bucket's id differs from `expected_bucket_id`, which means that the
+    /// bucket was deleted and recreated.
     pub(crate) async fn commit_with_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -146,10 +147,10 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        // If the bucket is being imported from another store, the key may need preparation before
-        // the command runs. Either its versions are imported, or a tombstone prevents their later
-        // import. This variable holds the configuration version under which the key was last
-        // prepared.
+        // If the bucket is being imported from another store, the key may have to be prepared
+        // before the command runs. Preparation either imports the key's versions, or adds a
+        // tombstone that prevents their later import. This variable holds the configuration version
+        // under which the key was last prepared.
         let mut import_prepared_config_version = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
@@ -222,7 +223,7 @@ impl Gateway {
     }
 
     /// Queries a metadata group. If the response shows that the group has a newer configuration,
-    /// authorizes the request again before returning.
+    /// this method authorizes the request again before it returns.
     pub async fn query_group<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -236,8 +237,8 @@ impl Gateway {
             .map(|(_, response, _)| response.response)
     }
 
-    /// Like `query_group`, but also returns a read ticket. The stripes named in the response are
-    /// not freed while the ticket is held.
+    /// Like `query_group`, but also returns the authorization and a read ticket. Holding the ticket
+    /// prevents the stripes named in the response from being freed.
     pub(crate) async fn query_with_ticket<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -264,8 +265,8 @@ impl Gateway {
             authorization = self
                 .reauthorize(authorizer, response.config_version)
                 .await?;
-            // The query used the bucket id, so the response is still valid unless the bucket was
-            // recreated.
+            // The query identified the bucket by id, so the response is still valid unless the
+            // bucket was recreated with a new id.
             if authorization.bucket.id == bucket_id
                 && response.config_version <= authorization.config_version
             {
@@ -317,7 +318,7 @@ fn check_authorization(
     })
 }
 
-/// A command in flight, with the tickets that must be marked once its outcome is known.
+/// A command in flight, with the tickets in which its outcome must be recorded.
 struct PendingCommand {
     gateway: Gateway,
     group_id: MetaGroupId,
@@ -361,7 +362,7 @@ impl PendingCommand {
         self.handle_reply(reply)
     }
 
-    /// Marks the command's and the stripes' tickets according to the reply or error.
+    /// Records the outcome in the command's ticket and in the stripe tickets.
     fn handle_reply(
         mut self,
         reply: Result<IndexReply, MetadataError>,
@@ -386,9 +387,9 @@ impl PendingCommand {
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
                 self.command_ticket.mark_decided();
-                // Mark the stripe tickets here, because the caller may have been cancelled. The
-                // caller can reuse the marked tickets for a retry. If it drops them instead, their
-                // stripes are abandoned.
+                // Record the rejection in the stripe tickets here, because the caller may have been
+                // cancelled. The caller can reuse the tickets for a retry. If it drops them
+                // instead, their stripes are abandoned.
                 self.stripe_tickets
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
@@ -418,9 +419,12 @@ impl PendingCommand {
     /// Resolves the outcome of a command that got no reply, retrying for as long as the lease
     /// lasts.
     ///
-    /// Sends a no-op with the same command id. The no-op aborts an upload that does not exist. The
-    /// metadata service applies each id only once. If the original command was applied, the no-op
-    /// returns its reply. Otherwise the no-op prevents the original from being applied later.
+    /// Sends a no-op with the same command id. The no-op is an `AbortUpload` for an upload that
+    /// does not exist.
+    ///
+    /// The metadata service applies each id only once. If the original command was applied, the
+    /// service returns the original reply. Otherwise the no-op uses up the id, so the original
+    /// cannot be applied later.
     async fn resolve_outcome(self) {
         let (command_id, (bucket, key)) = (self.command_ticket.id(), self.bucket_and_key.clone());
         let no_op_command = IndexCommand::AbortUpload {

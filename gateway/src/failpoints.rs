@@ -18,8 +18,8 @@ pub const ENCODED: &str = "put.encoded";
 /// A stripe's disks are chosen, and a receive buffer is reserved for each shard on its storage
 /// node. Such a reservation is called a credit.
 pub const CREDITED: &str = "put.credited";
-/// Reached before each of the 14 shards is sent. `put.sending:N` thus aborts after N - 1 shards
-/// were sent.
+/// Reached before each of the 14 shards is sent. With `put.sending:N`, the process aborts after it
+/// has sent N - 1 shards.
 pub const SENDING: &str = "put.sending";
 /// All 14 shards of a stripe were sent.
 pub const SENT: &str = "put.sent";

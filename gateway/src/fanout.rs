@@ -2,14 +2,19 @@
 //! once every shard is durable. A stripe has 14 shards, or fewer if it has fewer than 10 data
 //! shards.
 //!
-//! A shard's home disk is the one that the cluster map assigns to it. Any other disk is a
-//! substitute. The disk that a shard is first sent to is its initial disk. A shard record is the
-//! shard together with its header, as it is sent.
+//! Terms:
+//!
+//! - A shard's home disk is the one that the cluster map assigns to it. Any other disk is a
+//!   substitute.
+//! - A shard's initial disk is the one that it is sent to first.
+//! - A shard record is the shard together with its header, as it is sent.
 //!
 //! A staging slot is a receive buffer on a storage node, and a `Credit` reserves one. All shards
-//! are sent together, once their slots are reserved. A shard is also written to a substitute disk
-//! if it is rejected, if its node is lost, or if the response is overdue (a hedge). The first
-//! durable copy of the shard is recorded in the metadata, and any other becomes garbage.
+//! are sent together, once their slots are reserved.
+//!
+//! A shard is sent again, to a substitute disk, if it is rejected, if its node is lost, or if the
+//! response is overdue. The last case is called a hedge. The first durable copy of the shard is
+//! recorded in the metadata, and any other copy becomes garbage.
 //!
 //! A node with a newer cluster map rejects a shard whose home disk has changed. The fan-out then
 //! continues with that map.
@@ -43,8 +48,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, PlacementOverride, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long after a shard is sent its initial disk is still preferred. After this long, the write
-/// also accepts a substitute that leaves the stripe on fewer nodes.
+/// How long to wait for a shard's initial disk before accepting a copy on a substitute disk that
+/// shares a node with another shard of the stripe.
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_PER_SHARD_MAX: usize = 8;
@@ -195,8 +200,9 @@ struct ShardWriteAttempt<'a> {
     started_at: Instant,
     /// Set once a response has arrived, or if the shard could not be sent.
     is_finished: bool,
-    /// Keeps the attempt's own copy of the shard record alive until the attempt finishes. A retry
-    /// or hedge needs such a copy, because its shard header differs from that of the first attempt.
+    /// Keeps this attempt's buffer alive until the attempt finishes. A retry or hedge sends the
+    /// shard record from a buffer of its own, because its shard header differs from that of the
+    /// first attempt.
     copy_buffer: Option<RecordBufferGuard<'a>>,
 }
 
@@ -205,7 +211,7 @@ struct Fanout<'a> {
     /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// The number of node and disk losses that the placement had to survive when it was chosen.
+    /// The failure tolerance (nodes and disks) that was required when the placement was chosen.
     /// Later checks of this write never require more.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
@@ -228,19 +234,20 @@ struct Fanout<'a> {
     transports: TransportSet,
 }
 
-/// A shard, the disk chosen for its next attempt, and the staging slot and buffer that the attempt
-/// needs. The last element is `None` if the slot or the buffer could not be acquired in time.
+/// The shard, the disk chosen for its next attempt, and the resources for that attempt. The
+/// resources are a staging slot and a record buffer, or `None` if either could not be acquired in
+/// time.
 type SlotAndBufferResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
 type SlotAndBufferFuture<'a> = Pin<Box<dyn Future<Output = SlotAndBufferResult<'a>> + Send + 'a>>;
 /// Resolves to a newer cluster map, if there is one.
 type MapRefreshFuture<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Sends each shard that has a staging slot (a [`Credit`]).
+    /// Sends each shard for which `credits` reserves a staging slot.
     ///
-    /// A shard has no slot if its node must store more shards than it has slots. Such a shard is
-    /// queued to be sent to its home disk later. A substitute is not used, because it could put two
-    /// shards on one disk and lower the stripe's failure tolerance.
+    /// A shard gets no credit if its node receives more shards of this stripe than the node has
+    /// staging slots. Such a shard is queued, and sent to its home disk later. A substitute is not
+    /// used, because it could put two shards on one disk and lower the stripe's failure tolerance.
     fn send_initial_attempts(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
             let disk = self.placement.initial_disks[index.get()];
@@ -306,8 +313,8 @@ impl<'a> Fanout<'a> {
             if map_refresh.is_none() && !self.shards_awaiting_new_map.is_empty() {
                 map_refresh = Some(Box::pin(self.gateway_state.fetch_newer_map(self.map.epoch)));
             }
-            // Wait for all initial responses together, to save wake-ups. After a hedge or retry,
-            // wake for each response.
+            // To save wake-ups, wait until all initial attempts have a response. After a hedge or
+            // retry, wake up for each response instead.
             let outstanding_count = self
                 .attempts
                 .iter()
@@ -415,11 +422,12 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Accepts the first durable copy of a shard.
+    /// Records that `disk` has stored the shard durably. The first such copy is normally accepted.
     ///
-    /// A stripe with two shards on one node survives fewer node losses. A copy that shares a node
-    /// with another shard is therefore held as a standby at first. It is accepted only if the
-    /// shard's initial disk fails, or does not respond within [`INITIAL_DISK_GRACE_PERIOD`].
+    /// The exception is a copy on a substitute that shares a node with another shard, because the
+    /// stripe would then survive fewer node failures. Such a copy is held as a standby. It is
+    /// accepted only if the shard's initial disk fails, or does not respond within
+    /// [`INITIAL_DISK_GRACE_PERIOD`].
     fn record_durable_copy(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
         let is_standby =
             self.is_substitute_sharing_node(index, disk) && self.is_initial_disk_pending(index);
@@ -474,7 +482,7 @@ impl<'a> Fanout<'a> {
         })
     }
 
-    /// Requests a substitute for every shard whose latest attempt is overdue.
+    /// Queues another attempt for every shard whose latest attempt is overdue.
     fn hedge_overdue_shards(&mut self) {
         let hedge_delay = self.gateway_state.nodes.store_hedge_delay();
         for index in self.stripe.shape().shards() {
@@ -586,7 +594,8 @@ impl<'a> Fanout<'a> {
         self.queue_next_attempt(index);
     }
 
-    /// Continues with a newer map. If no newer map exists, the rejected shards go to substitutes.
+    /// Continues with `newer_map`, and queues the shards that were rejected as stale. They go to
+    /// their new home disks, or to substitutes if there is no newer map.
     fn apply_map(&mut self, newer_map: Option<Arc<ClusterMap>>) {
         let rejected_shards = std::mem::take(&mut self.shards_awaiting_new_map);
         if let Some(map) = newer_map

@@ -81,8 +81,8 @@ pub struct GatewayConfig {
     /// A node that has not responded to requests for this long is treated as down until it responds
     /// again. Default 3 s.
     pub node_down_timeout: Duration,
-    /// Minimum delay before a slow shard write or read is hedged, that is, backed up by a request
-    /// to another disk. Default 75 ms.
+    /// Minimum delay before a slow shard write or read is hedged with a request to another disk.
+    /// Default 75 ms.
     pub min_hedge_delay: Duration,
     /// Maximum delay before hedging, however slow the nodes are. Default 1 s.
     pub max_hedge_delay: Duration,
@@ -90,24 +90,24 @@ pub struct GatewayConfig {
     pub write_timeout: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_timeout: Duration,
-    /// Interval at which a long read replaces its read ticket. Default 1 min.
+    /// Interval at which a long read renews its read ticket. Default 1 min.
     ///
     /// A read ticket protects the data being read from garbage collection. It also delays the
-    /// collection of all other data deleted since the ticket was taken. The ticket is renewed for
-    /// as long as the object version is current.
+    /// collection of all other data deleted since the ticket was taken, and renewal limits that
+    /// delay. A read keeps renewing its ticket for as long as its object version is current.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_timeout: Duration,
     /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all
     /// gateways.
     pub lifecycle_day: Duration,
-    /// Whether objects are encrypted by default (off unless set), and whether SSE-C keys are
-    /// accepted without TLS. Must be the same on all gateways.
+    /// Controls whether objects are encrypted by default, and whether SSE-C keys are accepted
+    /// without TLS. Default encryption is off unless set here. Must be the same on all gateways.
     pub encryption: EncryptionSettings,
     /// Limits for direct reads, in which nodes write the data straight into a client's memory.
     /// Direct reads work only if the nodes listen for client connections.
     pub direct_reads: DirectReadSettings,
-    /// How long a request waits for memory before it is rejected. The default of 15 s is longer
+    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
     /// than an unresponsive node can keep a buffer in use.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
@@ -340,7 +340,7 @@ impl Gateway {
         &self.state.counters
     }
 
-    /// Returns the manager that wraps and unwraps object keys.
+    /// Returns the manager that wraps and unwraps the data keys of objects.
     pub fn keys(&self) -> &KeyManager {
         &self.state.key_manager
     }
@@ -372,8 +372,8 @@ impl Gateway {
     async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
         // First publish the lease's watermark, which is the id below which every operation has a
-        // known outcome. The metadata service then need not look up those operations when it ends
-        // the lease.
+        // known outcome. When the metadata service ends the lease, it can then skip those
+        // operations.
         if let Err(error) = lease.publish_watermarks().await {
             tracing::debug!(%error, "failed to publish the lease's final watermark during shutdown");
         }

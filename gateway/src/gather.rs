@@ -1,16 +1,17 @@
-//! Reads a byte range of one stripe, fetching from as few storage nodes as possible. One such read
-//! is called a gather. A fetch is its request for blocks of one shard, and a holder is a disk that
-//! should have the shard.
+//! Reads a byte range of one stripe from as few storage nodes as possible. One such read is called
+//! a gather. A fetch is a request for blocks of one shard. A holder is a disk that should have the
+//! shard.
 //!
-//! Each shard is divided into CRC blocks, and its checksum table holds one CRC per block. A node
-//! writes whole blocks into a gateway buffer to which it was given remote access (a grant). The
-//! gateway revokes (seals) the grant before it inspects the data. The data is returned only if the
-//! blocks match the checksum table, and the table matches the shard's digest in the stripe's
-//! metadata row.
+//! Each shard is divided into CRC blocks, and its checksum table holds one CRC per block. For each
+//! fetch, the gateway grants the node remote access to a buffer, and the node writes whole blocks
+//! into it. The gateway revokes the grant before it inspects the data, which is called sealing.
+//!
+//! The data is returned only if the blocks match the checksum table, and the table matches the
+//! shard's digest in the stripe's metadata row.
 //!
 //! A missing, damaged or overdue shard is reconstructed from ten others. Only the required blocks
-//! of those shards are fetched. A stripe with fewer than ten data shards treats the omitted ones as
-//! zeros, which count toward the ten.
+//! of those shards are fetched. If a stripe has fewer than ten data shards, the omitted ones are
+//! treated as zeros and count toward the ten.
 
 mod holders;
 mod many;
@@ -108,9 +109,8 @@ struct SentFetch {
 }
 
 impl SentFetch {
-    /// Returns whether this fetch is outstanding. Comparing its range with the shard's
-    /// `in_flight_range` is not enough. A failed fetch has the same range as its retry on another
-    /// disk.
+    /// Returns whether this fetch is outstanding. `is_completed` must be checked as well as the
+    /// range, because a failed fetch has the same range as its retry on another disk.
     fn is_in_flight(&self, shard_state: &ShardState) -> bool {
         !self.is_completed && shard_state.in_flight_range.as_ref() == Some(&self.range)
     }
@@ -121,7 +121,8 @@ impl Gather {
     /// pool, and enough available shards.
     ///
     /// If `may_wait_for_resources` is true, waits for both. The caller must then hold no pool
-    /// memory, or it could deadlock. If it is false, returns `None` when either is lacking.
+    /// memory, or it could deadlock. If the flag is false, returns `None` when memory or shards are
+    /// unavailable.
     pub(crate) async fn start(
         gateway_state: &Arc<GatewayState>,
         memory_account: UserFlow,
@@ -267,7 +268,8 @@ impl Gather {
     }
 
     /// Like `next_fetches`, but retries if too few shards are available. Each retry uses the latest
-    /// cluster map and connections. Fails once there is no prospect of enough shards.
+    /// cluster map and connections. Fails if the retries time out, or if too few shards can become
+    /// available.
     async fn plan_fetches_with_retry(
         &mut self,
     ) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {

@@ -1,14 +1,16 @@
 //! **The GET protocol**, step by step. A GET changes no state, so a crash leaves nothing behind.
 //!
-//! An extent is the part of an object that is stored in one stripe. A segment is an extent together
-//! with its offset in the object and the stripe's metadata row. A step is one read of part of an
-//! extent, from the storage nodes or from the cache. An encrypted object is stored in packages,
-//! each of which is encrypted separately.
+//! Terms:
+//!
+//! - An extent is the part of an object that is stored in one stripe.
+//! - A segment is an extent together with its offset in the object and the stripe's metadata row.
+//! - A step is one read of part of an extent, from the storage nodes or from the cache.
+//! - A package is a separately encrypted chunk of an encrypted object.
 //!
 //! Data is read into buffers of the gateway's memory pool. These are normally lent to the client's
 //! connection, which sends them without a copy.
 //!
-//! Invariant: the stream either yields exactly the bytes of one version, or ends with an error. The
+//! Invariant: a GET either yields exactly the bytes of one version, or ends with an error. The
 //! bytes are verified against the digests committed with that version. When only part of a lost
 //! shard is reconstructed, the ten input shards are verified instead.
 
@@ -54,11 +56,11 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Size of the chunks in which data is copied for a client, instead of being lent. Data is copied
-/// if too much of the pool is already lent, or if at most this many bytes of the read remain.
+/// Size of the chunks in which data is copied for a client when it is not lent. Data is copied if
+/// too much of the pool is already lent, or if at most this many bytes of the read remain.
 ///
-/// If a reader's buffered data is evicted, its next step also has this size. Each further step
-/// doubles in size.
+/// This is also the size of a reader's first step after its buffered data was evicted. Each further
+/// step doubles in size.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
@@ -129,9 +131,9 @@ impl Gateway {
                 .lookup
                 .time_future(self.query_with_ticket(authorizer, build_query));
             let lookup_result = trace::with_span("look up", lookup_future).await?;
-            // The response may reveal that the bucket is versioned although the cached
-            // configuration said otherwise. The unversioned query returns no version id, so the
-            // lookup must be repeated.
+            // The response may show that the bucket is versioned although the cached configuration
+            // said that it was not. The unversioned query returns no version id, so the lookup must
+            // then be repeated.
             if lookup_result.0.bucket.is_versioned() == used_versioned_query.load(Ordering::Relaxed)
             {
                 break lookup_result;
@@ -181,8 +183,8 @@ impl Gateway {
             segments,
             attributes,
         } = view;
-        // Drop the list of extents or parts from the manifest. A read of one part keeps it, because
-        // the part's checksum is stored there.
+        // Drop the list of extents or parts from the manifest. Keep the list for a read of one
+        // part, because it holds the part's checksum.
         if !matches!(
             (requested_range, &manifest.body),
             (ReadRange::Part(_), Body::Parts { .. })
@@ -252,7 +254,7 @@ pub struct ObjectReader {
     /// The segments that have been looked up so far, starting at `fetch_offset`.
     segments: VecDeque<Segment>,
     /// Set if the read ticket was renewed after `segments` was looked up. The data may have moved,
-    /// and the new ticket protects only its new location.
+    /// and the new ticket protects only the data's current location.
     are_segments_stale: bool,
     /// Offset of the first byte not yet delivered.
     delivered_offset: u64,
@@ -269,8 +271,8 @@ pub struct ObjectReader {
     buffer: ReadBuffer,
     /// When the currently buffered data became ready for the client.
     buffer_ready_at: Instant,
-    /// Holds the contents of `buffer` while the client consumes delivered data. While the buffer is
-    /// parked here, other requests may evict it to reclaim its memory.
+    /// Holds the contents of `buffer` while the client consumes the data already delivered. Other
+    /// requests may evict a parked buffer to reclaim its memory.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
     /// Set for a direct read, in which nodes write the data into the client's memory.
@@ -326,8 +328,8 @@ impl BodyStream for ObjectReader {
 
 impl ObjectReader {
     /// Takes back the parked buffer. If the buffer was evicted, its data is fetched again in small
-    /// steps, which grow while the client keeps up. Fetching whole stripes would waste most of a
-    /// stripe each time a slow client's buffer is evicted.
+    /// steps, which grow while the client keeps up. Whole-stripe steps would waste most of a stripe
+    /// at each eviction of a slow client's buffer.
     fn unpark_buffer(&mut self) {
         if let Some(handle) = self.parked_buffer.take() {
             match handle.into_data() {
@@ -345,9 +347,10 @@ impl ObjectReader {
         }
     }
 
-    /// Returns the next data for the client. If possible, lends `bytes`, which is pool memory.
-    /// Otherwise copies the start of `bytes`, and puts the rest back into the buffer. Lending is
-    /// limited because a slow client may hold the memory for a long time.
+    /// Returns the next data for the client. `bytes` is pool memory, and is lent to the client if
+    /// possible. Otherwise this copies the start of `bytes`, and puts the rest back into the
+    /// buffer. The total amount lent is limited, because a slow client may hold the memory for a
+    /// long time.
     fn lend_or_copy(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
         let is_fully_fetched =
@@ -420,8 +423,8 @@ impl ObjectReader {
             .unwrap_or(plaintext))
     }
 
-    /// Records `byte_count` bytes as delivered, and parks the remaining buffered data, which other
-    /// requests may evict.
+    /// Records `byte_count` bytes as delivered. Then parks the buffer, so that other requests can
+    /// evict its remaining data.
     fn record_delivered(&mut self, byte_count: usize) {
         self.delivered_offset += byte_count as u64;
         self.version_pin.renew_or_release(
@@ -441,8 +444,8 @@ impl ObjectReader {
     }
 
     /// Buffers the first page from the cache if possible. Returns the transports to report in the
-    /// response. On a hit, that is "cache". Otherwise it is the transports that lead to the first
-    /// stripe's shards, and later stripes are assumed to use the same ones.
+    /// response. A cache hit is reported as "cache". A miss reports the transports to the nodes
+    /// that hold the first stripe's shards. Later stripes are assumed to use the same transports.
     fn prepare_first_stripe(&mut self) -> TransportSet {
         let contains_fetch_offset = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
@@ -486,8 +489,8 @@ impl ObjectReader {
         self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
     }
 
-    /// Returns the number of object bytes from `fetch_offset` to the end of `page_count` cache
-    /// pages, counting the page that contains `fetch_offset`.
+    /// Returns the number of object bytes from `fetch_offset` to the end of the next `page_count`
+    /// cache pages. The page that contains `fetch_offset` counts as the first.
     fn bytes_to_end_of_pages(&self, segment: &Segment, page_count: usize) -> usize {
         let page_bytes = match self.key_state {
             KeyState::Unencrypted => PAGE_BYTES,
@@ -597,7 +600,7 @@ impl ObjectReader {
         Ok(true)
     }
 
-    /// Starts as many prefetches as memory allows, up to the next cached page.
+    /// Starts as many prefetches as memory allows. Stops at the next cached page.
     async fn read_ahead(&mut self) -> Result<(), ReadError> {
         while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.fetch_offset < self.end_offset {
             let memory = &self.gateway.state.memory;
@@ -620,8 +623,9 @@ impl ObjectReader {
     /// Starts fetching the next step's data. The step ends before the next cached page. Returns
     /// whether a fetch was started.
     ///
-    /// If `may_wait` is true, always starts one, and waits for memory and shards if necessary.
-    /// Otherwise starts none if the data at `fetch_offset` is cached, or if it would have to wait.
+    /// If `may_wait` is true, this always starts a fetch, and waits for memory and shards if
+    /// necessary. If it is false, no fetch is started when the data at `fetch_offset` is cached, or
+    /// when the fetch would have to wait.
     async fn start_fetch(&mut self, segment: &Segment, may_wait: bool) -> Result<bool, ReadError> {
         let Gateway {
             state,

@@ -1,8 +1,8 @@
-//! Connects the data path to imports, which copy a bucket from another S3 store
-//! ([`tenfour_remote::import`]).
+//! Connects the gateway's read and write paths to bucket imports. An import copies a bucket from
+//! another S3 store ([`tenfour_remote::import`]).
 //!
-//! Buckets without an import pay little for this. A listing, a conditional write or a read of a
-//! missing key costs one extra lookup in the bucket's settings. A read of an existing key costs
+//! The overhead for buckets without an import is small. A listing, a conditional write or a read of
+//! a missing key costs one extra lookup in the bucket's settings. A read of an existing key costs
 //! nothing extra.
 
 use crate::gateway::Gateway;
@@ -21,8 +21,8 @@ impl Gateway {
         )
     }
 
-    /// Returns an import of `bucket_id` with these settings, which need not be stored in the bucket's
-    /// configuration yet. Returns `None` if the bucket does not exist.
+    /// Creates an import of `bucket_id` with the given settings. They need not be stored in the
+    /// bucket's configuration yet. Returns `None` if the bucket does not exist.
     pub fn import_with_settings(
         &self,
         bucket_id: BucketId,
@@ -38,8 +38,8 @@ impl Gateway {
         })
     }
 
-    /// Returns the import of a request's bucket, according to the cached configuration. Call it
-    /// only after the request's metadata lookup has found no such key, because that lookup brings
+    /// Returns the import of a request's bucket, according to the cached configuration. Call this
+    /// only after the request's metadata lookup has reported the key as missing. That lookup brings
     /// the cached configuration up to date.
     pub(crate) fn import_for_request(
         &self,

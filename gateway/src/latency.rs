@@ -1,5 +1,5 @@
-//! Tracks response latencies to derive the hedge delay: the time after which a slow request is also
-//! sent to another node.
+//! Tracks response latencies to derive the hedge delay. If a request has no response after the
+//! hedge delay, it is also sent to another node.
 //!
 //! Samples go into a decaying histogram with four buckets per power of two. The hedge delay is 1.5
 //! times the p99, clamped to a configured range. That is long enough that a busy cluster does not

@@ -3,18 +3,19 @@
 //! **No request waits for memory while holding some**, except the request at the head of the queue,
 //! which holds the allocation lock. Every other request that holds memory can therefore finish and
 //! release it. Waiting requests are served round-robin by user ([`turns`]). Optional allocations,
-//! such as read-ahead, never wait, and take only memory that is free ([`Memory::try_take`]).
+//! such as read-ahead, never wait, and take only memory that is free
+//! ([`MemoryAllocator::try_take`]).
 //!
 //! A *reader* is a GET request. If its client pauses while other requests need memory, the data
 //! that it has read ahead is evicted ([`ReadaheadPool`]).
 //!
 //! Pool memory is *lent* when it is handed to a client connection without being copied.
-//! [`Memory::try_lend`] limits the total amount that is lent.
+//! [`MemoryAllocator::try_lend`] limits the total amount that is lent.
 //!
-//! A *record* is a shard with its header. A *spare* is a buffer for one record, reserved at
-//! startup. Spares are used when a write is redirected to another disk, which needs a copy of the
-//! shard with a new header. The writing request already holds a whole stripe, so it must not wait
-//! for pool memory.
+//! A *record* is a shard with its header. When a shard write is redirected to another disk, the
+//! shard must be copied into a new record with a different header. The writing request already
+//! holds a whole stripe, so it must not wait for pool memory. It can use a *spare* instead, which
+//! is a record buffer that was reserved at startup.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -43,8 +44,9 @@ const SPARES_POOL_DIVISOR: usize = 8;
 /// At most this fraction (1/N) of the pool may be lent to client connections, which can hold the
 /// memory indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
-/// Number of packages decrypted per batch, which adds up to one shard. A package is the unit of
-/// encryption. Smaller batches are used when client connections hold too much memory.
+/// Number of packages that are decrypted as one batch. A package is the unit of encryption, and
+/// this many add up to the size of one shard. Smaller batches are used when client connections hold
+/// too much memory.
 ///
 /// Large batches save CPU, because each batch costs one socket write and one wakeup of the client.
 /// With batches a quarter of this size, a GET uses 20% more CPU.
@@ -117,7 +119,7 @@ impl MemoryAllocator {
     /// Waits for one buffer of each length. `user_flow` identifies the user for fair queueing.
     ///
     /// To avoid deadlock, the caller must hold no other pool memory. The one exception is
-    /// read-ahead memory that [`Memory::has_headroom_for`] allowed.
+    /// read-ahead memory that [`MemoryAllocator::has_headroom_for`] allowed.
     pub(crate) async fn take_for_user(
         &self,
         user_flow: UserFlow,
@@ -199,8 +201,8 @@ impl MemoryAllocator {
             .collect()
     }
 
-    /// Tries to free more than half of the pool by evicting the buffers of paused readers, and
-    /// returns whether it succeeded. With that much free, read-ahead cannot starve other requests.
+    /// Tries to free more than half of the pool by evicting the buffers of paused readers. Returns
+    /// whether it succeeded. With that much memory free, read-ahead cannot starve other requests.
     pub(crate) fn try_free_half_of_pool(&self) -> bool {
         let half_capacity = self.pool.capacity_bytes() / 2;
         self.evict_until_free(half_capacity + 1);
@@ -215,8 +217,8 @@ impl MemoryAllocator {
         self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
     }
 
-    /// How long an upload from a slow client may hold memory while other requests wait for it.
-    /// Shorter than `acquire_timeout`, so that the waiting requests do not time out.
+    /// How long an upload from a slow client may hold memory while other requests wait for it. The
+    /// period is shorter than `acquire_timeout`, so that the waiting requests do not time out.
     pub(crate) fn slow_client_grace_period(&self) -> Duration {
         self.acquire_timeout / 3
     }

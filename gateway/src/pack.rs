@@ -1,11 +1,12 @@
 //! Packs small objects into shared stripes, so that together they need only one write and one flush
 //! per shard. Objects share a stripe if they arrive together and belong to the same metadata group.
-//! A stripe with little data is shortened: it is stored with fewer than ten data shards.
+//! A stripe with little data is stored with fewer than ten data shards.
 //!
 //! A *batch* is a set of stripes, from all metadata groups, that are written at the same time.
-//! Batching lets nodes and metadata replicas share one flush among those stripes. [`batch_timer`]
-//! decides when a batch is written: immediately if no other batch is in flight, and otherwise after
-//! a bounded wait. A full stripe is written immediately.
+//! Batching lets nodes and metadata replicas share one flush among those stripes.
+//!
+//! [`batch_timer`] decides when a batch is written. That happens immediately if no other batch is
+//! in flight, and otherwise after a bounded wait. A full stripe is always written immediately.
 //!
 //! An object enters a stripe only after it has been completely received and verified, so no client
 //! waits for another's upload. Each object is then committed by its own metadata command, which
@@ -47,8 +48,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of objects per stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
-/// Total memory for small objects. An object is charged its size plus [`OBJECT_OVERHEAD_BYTES`],
-/// from its first received byte until it is copied into a stripe.
+/// Total memory for small objects. An object is charged its size plus [`OBJECT_OVERHEAD_BYTES`].
+/// The charge lasts from the object's first received byte until it is copied into a stripe.
 const MEMORY_BUDGET_BYTES: usize = 64 << 20;
 const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
@@ -80,8 +81,8 @@ pub(crate) struct PackedObject {
     pub(crate) stripe_row: StripeRow,
     pub(crate) extent: Extent,
     pub(crate) transports: TransportSet,
-    /// The batch that wrote the object. Must be held until the object is committed or abandoned,
-    /// since the next batch waits for this one to finish.
+    /// The batch that wrote the object. The caller must hold this reference until the object is
+    /// committed or abandoned, because the next batch waits for this one to finish.
     pub(crate) batch: Arc<StripeBatch>,
 }
 
@@ -151,9 +152,9 @@ impl Packer {
     /// Reserves memory for an object that will share a stripe. Returns `None` if the object must
     /// take the ordinary write path instead, because it is empty or exceeds `SMALL_BYTES_MAX`.
     ///
-    /// An object larger than `TINY_BYTES_MAX` also gets `None` if it would leave less than half of
-    /// the budget free. This keeps slow uploads of such objects from using up the budget and
-    /// delaying smaller objects.
+    /// An object larger than `TINY_BYTES_MAX` also gets `None` if reserving its memory would leave
+    /// less than half of the budget free. This keeps slow uploads of such objects from using up the
+    /// budget and delaying smaller objects.
     pub(crate) async fn reserve_object_buffer(
         &self,
         size: u64,
@@ -295,9 +296,9 @@ fn count_objects(pending_by_group: &PendingByGroup) -> usize {
 /// Returns whether objects of these lengths fill a stripe. A stripe is full if it has
 /// `STRIPE_OBJECTS_MAX` objects, or if its shards are large enough.
 ///
-/// Shards are large enough once they reach both `TINY_BYTES_MAX` and the length of the longest
-/// object. An object then spans at most two shards, so a larger stripe would barely reduce the
-/// number of nodes that a GET reads from.
+/// Shards are large enough once they are at least `TINY_BYTES_MAX` long, and at least as long as
+/// the longest object. An object then spans at most two shards, so a larger stripe would barely
+/// reduce the number of nodes that a GET reads from.
 pub(crate) fn fills_stripe(object_lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest_bytes = object_lengths
         .clone()
@@ -326,7 +327,8 @@ async fn write_batch_when_due(packer: Arc<Packer>) {
     }
 }
 
-/// Writes the objects of each metadata group to their own stripes, concurrently.
+/// Writes a batch. Each metadata group's objects go to separate stripes, and all groups are written
+/// concurrently.
 async fn write_batch((batch, pending_by_group): ReadyBatch) {
     let mut non_empty_groups = pending_by_group
         .into_iter()

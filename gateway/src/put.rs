@@ -2,9 +2,9 @@
 //! behind.
 //!
 //! A request uses memory for at most three stripes, regardless of object size. While stripe *n* is
-//! written to the nodes, *n* + 1 is encoded and *n* + 2 is received. A request that cannot get more
-//! memory proceeds with one stripe. Slow clients get shorter stripes when memory is scarce
-//! ([`planner`]).
+//! written to the nodes, *n* + 1 is encoded and *n* + 2 is received. A request that cannot get
+//! memory for more stripes handles one at a time. Slow clients get shorter stripes when memory is
+//! scarce ([`planner`]).
 //!
 //! Small objects take a separate path, [`small`], and share stripes. Encrypted objects are
 //! encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only
@@ -107,9 +107,9 @@ impl Gateway {
         .await
     }
 
-    /// Runs steps 1 to 6: writes the data durably to stripes that belong to the metadata group
-    /// `group`, without committing them. `user_flow` identifies the user, so that waits for memory
-    /// are fair among users.
+    /// Runs steps 1 to 6, which write the data durably to stripes without committing them. The
+    /// stripes belong to the metadata group `group`. `user_flow` identifies the user, so that waits
+    /// for memory are fair among users.
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
@@ -478,8 +478,8 @@ pub(crate) struct DurableData {
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: TransportSet,
-    /// If the data is in a shared stripe, the batch of small objects that wrote it. Held until the
-    /// commit, because the next batch waits for this one to finish.
+    /// If the data is in a shared stripe, the batch of small objects that wrote it. The reference
+    /// is held until the commit, because the next batch waits for this one to finish.
     pub(crate) batch: Option<Arc<StripeBatch>>,
 }
 

@@ -1,11 +1,12 @@
 //! Enforces bucket and user quotas in the gateway.
 //!
-//! Before reading the body, the gateway rejects a write that cannot fit. This check uses a *usage
-//! sample*: a cached measurement that is at most a second old.
+//! The gateway rejects a write that cannot fit before it reads the request body. This check uses a
+//! *usage sample*, which is a cached measurement that is at most a second old.
 //!
-//! A bucket's quota is also enforced exactly, at commit time. Each metadata group has a share of
-//! the quota, and rejects commits that exceed that share. The gateway then rebalances the shares,
-//! and rejects the write only if all groups together have too little quota left.
+//! A bucket's quota is also enforced exactly, at commit time. The quota is divided into one share
+//! per metadata group, and each group rejects commits that exceed its share. After such a
+//! rejection, the gateway rebalances the shares. It fails the write only if all groups together
+//! have too little quota left.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -23,15 +24,15 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, timeout};
 
-/// How long a usage sample is reused while the write fits within the quota.
+/// How long a usage sample is reused, as long as it shows enough free quota.
 const USAGE_TTL: Duration = Duration::from_secs(1);
 /// Minimum interval between usage samples while the last sample shows the quota as used up. The
 /// interval is short because objects may have been deleted since.
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether the bucket or its owner has a storage quota. Returns true for an unknown bucket,
-/// to be safe.
+/// Returns whether the bucket or its owner has a limit on bytes or objects. Returns true for an
+/// unknown bucket, to be safe.
 fn may_have_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool {
     bucket_name
         .and_then(|name| config.buckets.get(name))
@@ -68,7 +69,7 @@ struct PendingWrite<'a> {
 }
 
 impl Gateway {
-    /// Rejects an object or part that exceeds a quota. Before rejecting, refreshes the
+    /// Rejects an object or part that would exceed a quota. Before rejecting, refreshes the cluster
     /// configuration in case the quota has changed.
     pub(crate) async fn check_quotas(
         &self,
@@ -150,7 +151,8 @@ impl Gateway {
                     pending_write.required_usage,
                 )
             };
-            // Reuse a sample that another request took while this one waited for the lock.
+            // A sample is always fresh if another request took it while this request waited for the
+            // lock.
             let is_fresh = |sample: &UsageSample| {
                 sample.measured_at >= called_at
                     || (sample.measured_at.elapsed() < USAGE_TTL && has_enough_quota(sample))
@@ -216,8 +218,8 @@ impl Gateway {
         let metadata = self.metadata();
         match scope {
             // `allocate_quota` returns the usage. It also corrects the metadata groups' shares if
-            // they do not add up to the quota. Run it in its own task, because the correction can
-            // outlast the caller's timeout.
+            // they do not add up to the quota. Run it in its own task, so that the caller's timeout
+            // cannot cancel that correction.
             QuotaScope::Bucket(bucket_id) => {
                 let (metadata, bucket_id) = (metadata.clone(), *bucket_id);
                 let allocation_task =
@@ -345,8 +347,8 @@ impl Gateway {
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
-        // Lock the bucket's cached usage sample, so that only one request rebalances at a time. Its
-        // rebalancing may also leave enough quota for the requests that are waiting for the lock.
+        // Lock the bucket's cached usage sample, so that only one request rebalances at a time. One
+        // rebalancing may be enough for the waiting requests too.
         let sample_mutex = self.state.usage_cache.get_or_insert(scope.clone());
         let _guard = sample_mutex.lock().await;
         match self
@@ -367,7 +369,8 @@ impl Gateway {
 }
 
 impl PendingWrite<'_> {
-    /// Returns the usage that the write adds. Unlike in `required_usage`, a part adds no object.
+    /// Returns the usage that the write adds. A part counts as zero objects here, but as one in
+    /// `required_usage`.
     fn added_usage(&self) -> Usage {
         match self.destination {
             WriteDestination::Object { .. } => self.required_usage,

@@ -1,7 +1,7 @@
-//! The readiness check for load balancers: whether requests should be sent to this gateway.
+//! The readiness check, which tells load balancers whether to send requests to this gateway.
 //!
-//! This is separate from liveness, since restarting a gateway that cannot reach the metadata
-//! service does not help.
+//! It is separate from the liveness check. A gateway that cannot reach the metadata service is not
+//! ready, but restarting it would not help.
 
 use crate::nodes::{HealthView, NodeRegistry};
 use futures::future::join_all;
@@ -117,7 +117,7 @@ async fn probe_with_timeout(
     }
 }
 
-/// Checks that the connected nodes hold enough shards to read from at least one placement group.
+/// Checks that at least one placement group has enough shards on connected nodes to serve reads.
 fn check_enough_shards_reachable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady> {
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);

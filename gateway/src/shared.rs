@@ -27,9 +27,9 @@ use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 /// Losing a second lease within this time suggests that another gateway has the same name.
 const REPEATED_LEASE_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
-/// Maximum number of concurrent metadata commits that pin or unpin an object version. A pin keeps
-/// the version's data for an open object handle. A client that disconnects closes all its handles
-/// at once, and the resulting commits must not flood the metadata service.
+/// Maximum number of concurrent metadata commits that pin or unpin an object version. A pin keeps a
+/// version's data from being deleted while a client has an open handle to it. A disconnect closes
+/// all of a client's handles at once, which would otherwise flood the metadata service.
 pub(crate) const PIN_COMMITS_MAX: usize = 32;
 
 pub(crate) struct GatewayState {
@@ -76,8 +76,8 @@ pub(crate) struct LeaseReplacement {
 impl GatewayState {
     /// Returns the current lease, whose id is part of every command id and stripe id.
     ///
-    /// If the cluster has ended that lease, this also starts acquiring a new one. An ended lease no
-    /// longer keeps garbage collection from deleting data that this gateway is reading.
+    /// If the cluster has ended that lease, this also starts acquiring a new one. Without a live
+    /// lease, garbage collection may delete data that this gateway is reading.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -96,8 +96,8 @@ impl GatewayState {
         {
             return;
         }
-        // The report may be outdated: a command that was in flight can fail with a lease that has
-        // since been replaced.
+        // The lease may already have been replaced. A command that was sent under the old lease can
+        // still fail afterwards, and report that lease as ended.
         if self.lease.load().id() != ended_lease_id {
             return self
                 .lease_replacement
@@ -153,8 +153,9 @@ impl GatewayState {
         }
     }
 
-    /// Returns a cluster map that is newer than `stale_epoch`, after a node has rejected that epoch
-    /// (map version) as outdated. Returns `None` if the metadata service is unavailable.
+    /// Returns a cluster map whose epoch (version) is newer than `stale_epoch`. Called after a node
+    /// has rejected `stale_epoch` as outdated. Returns `None` if the metadata service is
+    /// unavailable.
     pub(crate) async fn fetch_newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let cached_map = self.metadata.map();

@@ -12,8 +12,9 @@
 //! buffer, held until its node has accepted the shard. A hung node therefore ties up only one
 //! buffer per stripe.
 //!
-//! A *shortened* stripe has fewer than ten data shards, and no buffers for the omitted ones. A
-//! parity shard's position in the list of buffers can therefore differ from its shard index.
+//! A full stripe has ten data shards and four parity shards. A *shortened* stripe omits some data
+//! shards, and has no buffers for them. A parity shard's position in the list of buffers can
+//! therefore differ from its shard index.
 
 mod encoding;
 
@@ -33,9 +34,8 @@ const STAGGER_BYTES: usize = 256;
 /// and an offset could push a record that fits in one page onto a second page.
 const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
-/// Data is copied in chunks of this size, because glibc uses `rep movsb` for larger copies. On AMD
-/// CPUs, copying freshly encrypted data with that instruction takes twice as long as encrypting the
-/// data.
+/// Data is copied in chunks of this size, to keep glibc from using `rep movsb`. On AMD CPUs, that
+/// instruction takes twice as long to copy freshly encrypted data as it took to encrypt the data.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
@@ -241,8 +241,8 @@ impl EncodedStripe {
             .flat_map(|block_checksums| block_checksums.iter().copied())
     }
 
-    /// Extends a running CRC-64/NVME over this stripe's object data, using the block checksums. The
-    /// data itself is read only for blocks that contain padding.
+    /// Returns the CRC-64/NVME of this stripe's object data, continuing from `initial_crc`.
+    /// Combines the block checksums, and reads the data only for blocks that contain padding.
     pub(crate) fn object_crc64(&self, initial_crc: u64) -> u64 {
         self.object_data_slices()
             .zip(self.block_checksums.iter())
@@ -264,8 +264,8 @@ impl EncodedStripe {
             })
     }
 
-    /// Writes the shard headers. Each contains the shard's destination disk and `epoch`, the
-    /// version of the cluster map.
+    /// Writes the shard headers. Each header holds the shard's destination disk and the version of
+    /// the cluster map (`epoch`).
     pub(crate) fn write_headers(
         self,
         disks: &[DiskId; TOTAL_SHARDS],

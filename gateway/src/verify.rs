@@ -56,8 +56,8 @@ impl Gateway {
     }
 }
 
-/// Returns the shards that the node confirms to be intact. In both the argument and the result,
-/// each shard is paired with its stripe's position in the caller's list.
+/// Returns the shards that the node confirms to be intact. In both `shards` and the result, the
+/// `usize` is the position of the shard's stripe in the caller's list.
 async fn verify_shards_on_node(
     nodes: &NodeRegistry,
     node: NodeId,

@@ -6,20 +6,20 @@
 //!
 //! - the arguments are invalid (the CPU codec then returns the error);
 //! - the shards are too large for a slot, or no slot is free;
-//! - the device has ever failed, hung or returned wrong data.
+//! - the device has been disabled, because it once failed, hung or returned wrong data.
 //!
 //! Unlike the CPU codec, this codec blocks while it waits for the device, and it makes small
 //! allocations. Callers see no other difference. Block CRCs are always computed on the CPU. The
 //! data shards' CRCs are computed while the device computes parity.
 //!
-//! Every byte that the device computes is verified. [`fold_shard`] reduces (*folds*) a shard to a
-//! 64-byte fingerprint, called a *line*. The CPU runs the same encoding or reconstruction on the
-//! lines of the source shards. Folding is linear, so the result must equal the lines of the
-//! device's output shards.
+//! Every byte that the device computes is verified. [`fold_shard`] reduces a shard to a 64-byte
+//! fingerprint, called its *folded line*. The CPU runs the same encoding or reconstruction on the
+//! folded lines of the source shards. Folding is linear, so the result must equal the folded lines
+//! of the device's output shards.
 //!
-//! Invariant: the calling thread copies the device's output to the caller's memory, and only after
-//! verifying it. A device that keeps writing after it was disabled can therefore corrupt only the
-//! slots.
+//! Invariant: the device never writes to the caller's memory. The calling thread verifies the
+//! output in the slot, and then copies it. A device that keeps writing after it was disabled can
+//! therefore corrupt only the slots.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -109,9 +109,9 @@ impl<D: Device> DeviceCodec<D> {
         }))
     }
 
-    /// Waits for the device, verifies its output shards, and copies them to `output_buffers`. Also writes
-    /// their block CRCs to `checksums`, if given. If a shard does not fold to its entry in
-    /// `expected_lines`, the device is disabled.
+    /// Waits for the device, verifies its output shards, and copies them to `output_buffers`. Also
+    /// writes their block CRCs to `checksums`, if given. Disables the device if a shard's folded
+    /// line differs from its entry in `expected_lines`.
     ///
     /// Returns `false` if the device is disabled for any reason. The caller must then recompute the
     /// outputs on the CPU.
@@ -202,8 +202,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
         "gpu"
     }
 
-    /// The device needs whole stripes, because slots are sized for whole stripes and each call
-    /// costs a round trip to the device.
+    /// Returns true, because slots are sized for whole stripes and each call costs a round trip to
+    /// the device.
     fn takes_whole_stripes(&self) -> bool {
         true
     }

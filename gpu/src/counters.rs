@@ -10,8 +10,7 @@ pub(crate) struct OffloadCounters {
     pub(crate) stripes: AtomicU64,
     /// Data bytes in the stripes that the device processed.
     pub(crate) bytes: AtomicU64,
-    /// Stripes that were meant for the device but ran on the CPU, because the device was disabled
-    /// or had no free stripe buffer.
+    /// Stripes that ran on the CPU because the device was disabled or had no free stripe buffer.
     pub(crate) declined_stripes: AtomicU64,
     /// Stripes that were submitted to the device, but had to be redone on the CPU because the
     /// device failed.

@@ -3,8 +3,8 @@
 //! optionally with injected faults.
 //!
 //! A job encodes or reconstructs one stripe. Its *slot* is the buffer that holds the stripe. The
-//! device owns the slot until the job completes. If the device hangs, it may still write to the
-//! slot later. The slot is then leaked, and the caller continues without it.
+//! device owns the slot until the job completes. If the device hangs, the slot is leaked, because
+//! the device may still write to it later.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -54,10 +54,11 @@ pub(crate) trait Device: Sized + Debug + 'static {
 
 /// The part of a slot that is in host memory.
 pub(crate) trait Slot: Send + Debug + 'static {
-    /// Returns the staging buffer, for source shards that are not in registered memory.
+    /// Returns the buffer into which the caller copies source shards that are not in registered
+    /// memory.
     fn inputs(&mut self) -> &mut [u8];
 
-    /// The output shards, stored consecutively.
+    /// Returns the output shards, stored consecutively.
     fn outputs(&self) -> &[u8];
 }
 
@@ -79,7 +80,7 @@ pub(crate) enum InputLocation {
     Registered(RegisteredSlice),
 }
 
-/// Groups the jobs by operation, which means by kernel and coefficients. The groups are in order of
+/// Groups together the jobs that use the same kernel and coefficients. The groups are in order of
 /// first appearance. `slot_address` takes a job's index and slot, and returns the slot's start
 /// address.
 pub(crate) fn group_by_operation<S>(
@@ -131,15 +132,15 @@ pub enum DeviceError {
         /// Size of each shard.
         shard_bytes: usize,
     },
-    /// A buffer in GPU memory is too small for the requested stripes or for a copy, or the shard
-    /// size is invalid.
+    /// A buffer in GPU memory is too small for the requested stripes or memory copy. Also returned
+    /// for an invalid shard size.
     #[error("{}", memory_error_message(*.stripes, *.shard_bytes, *.bytes))]
     Memory {
         /// Number of stripes requested, or 0 if the operation was a memory copy.
         stripes: usize,
         /// Size of each shard, or the size of the copy if `stripes` is 0.
         shard_bytes: usize,
-        /// Size of the buffer.
+        /// Size of the GPU buffer.
         bytes: usize,
     },
     /// A thread could not be spawned.

@@ -18,8 +18,7 @@ pub(crate) const SUBTREE_LEVELS: u32 = 8;
 /// Input bytes covered by one chaining value from the device.
 pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << SUBTREE_LEVELS;
 
-/// Returns the number of subtrees that the device hashes for an input of the given length. The
-/// count excludes the last subtree.
+/// Returns the number of subtrees that the device hashes, which is all of them except the last.
 pub(crate) fn subtree_count(input_bytes: usize) -> usize {
     input_bytes.saturating_sub(1) / SUBTREE_BYTES
 }
@@ -64,8 +63,8 @@ fn merge_chaining_values(chaining_values: &[ChainingValue]) -> ChainingValue {
     }
 }
 
-/// Returns how many of `count` subtrees belong to the left child of their common parent node. This
-/// is the largest power of two below `count`.
+/// Returns how many of `count` consecutive subtrees lie under the left child of the node that
+/// covers them all. This is the largest power of two below `count`.
 fn left_subtree_count(count: usize) -> usize {
     count.div_ceil(2).next_power_of_two()
 }

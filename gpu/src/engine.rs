@@ -1,15 +1,16 @@
-//! The thread that drives a GPU (the *device*): it launches queued jobs, polls for completion, and
+//! The thread that drives a GPU (the *device*). It launches queued jobs, polls for completion, and
 //! disables the device on failure.
 //!
 //! A job encodes or rebuilds one stripe, in a preallocated buffer called a *slot*. Jobs run in
-//! batches, and each *lane* (CUDA stream) runs one batch at a time. A batch consists of the jobs
-//! that were queued while all lanes were busy. If a lane is idle, a job is launched immediately as
-//! a batch of one, so batching adds no latency at low load.
+//! batches. Each *lane* is a CUDA stream that runs one batch at a time. A batch consists of the
+//! jobs that were queued while all lanes were busy. If a lane is idle, a job is launched
+//! immediately as a batch of one, so batching adds no latency at low load.
 //!
-//! Callers never call the driver themselves, so they can continue if the driver hangs.
+//! Threads that submit jobs never call the driver themselves, so they can continue if the driver
+//! hangs.
 //!
-//! Invariant: once the device is disabled, callers receive no more slots or results, and no memory
-//! that the device may still write to is freed.
+//! Invariant: once the device is disabled, callers receive no more slots or results. Memory that
+//! the device may still write to is never freed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -173,9 +174,9 @@ impl<D: Device> DeviceEngine<D> {
     pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<StripeJob<D::Slot>> {
         let batch_timeout = self.shared.batch_timeout;
         // At worst, a job spends one batch timeout in the queue and another one running. If three
-        // timeouts pass, either the engine thread is hung or the whole process was suspended. In
-        // that case, wait for a fourth timeout. After a suspension, this gives the engine thread
-        // time to reply, so the device is not disabled by mistake.
+        // timeouts pass, either the engine thread is hung or the whole process was suspended. Wait
+        // for a fourth timeout before disabling the device. If the process was only suspended, the
+        // engine thread replies during that time.
         let result = pending_job
             .0
             .recv_timeout(batch_timeout * 3)
@@ -247,8 +248,7 @@ impl<S> SharedEngineState<S> {
     }
 
     /// Disables the device and records `reason`, unless the device is already disabled. Wakes the
-    /// callers that are waiting for queued jobs. Leaks the slots of those jobs, and also the free
-    /// slots.
+    /// callers that are waiting for queued jobs. Leaks all queued and free slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
         if state.disable_reason.is_some() {

@@ -14,10 +14,10 @@
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of lines in a *group*. A group is a run of consecutive lines that have the same weight in
-/// the sum. Before each group, the running sum is multiplied by two in GF(2^8). The group's lines
-/// are then XORed into it. The number of lines is odd, so that an identical error in every line of
-/// a group does not cancel out.
+/// Number of consecutive lines that have the same weight in the sum. Such lines form a *group*.
+/// Before each group, the running sum is multiplied by two in GF(2^8). The group's lines are then
+/// XORed into it. The number of lines is odd, so that an identical error in every line of a group
+/// does not cancel out.
 ///
 /// Two equal errors at the same offset in two lines of one group go undetected. Doubling the sum
 /// after every line would detect them. However, folding would then be more than twice as expensive,

@@ -21,11 +21,11 @@ use crate::probe::{CUDA_LIBRARIES, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, OffloadPolicy, STARTUP_TIMEOUT};
 use crate::work::StripeOperation;
 
-/// Size of the device buffer for the kernel benchmarks, which exclude transfers from and to the
-/// host. The buffer is larger than any GPU's cache.
+/// Size of the device buffer for the kernel benchmarks. The benchmarks run entirely in this buffer,
+/// which is larger than any GPU's cache.
 const BENCH_BUFFER_BYTES: usize = 512 << 20;
 
-/// Time added to the driver call's timeout for each GiB of host memory that [`Gpu::register`] pins.
+/// [`Gpu::register`] extends its timeout by this much for each GiB of host memory that it pins.
 const REGISTER_TIMEOUT_PER_GIB: Duration = Duration::from_secs(1);
 
 /// No usable GPU was found.
@@ -75,8 +75,7 @@ impl Gpu {
         })
     }
 
-    /// Opens the first CUDA device, among those that the environment variable
-    /// `CUDA_VISIBLE_DEVICES` allows.
+    /// Opens the first CUDA device that the environment variable `CUDA_VISIBLE_DEVICES` allows.
     ///
     /// `cpu_codec` verifies the device's output, and is the fallback. `processor_count` is the
     /// number of codec calls that the CPU can run concurrently at full speed. Unless `policy` is
@@ -146,9 +145,9 @@ impl Gpu {
         self.failure()
     }
 
-    /// Registers (pins) `bytes` bytes of host memory at `start_address` with the driver. The device
-    /// then reads that memory directly, without a copy into a staging buffer. The range must
-    /// consist of whole pages, and `owner` must keep it mapped.
+    /// Registers (pins) the host memory at `start_address` with the driver. `bytes` is its length.
+    /// The device then reads that memory directly, without a copy into a staging buffer. The range
+    /// must consist of whole pages, and `owner` must keep it mapped.
     pub fn register(
         &self,
         owner: impl Any + Send + Sync,
@@ -206,14 +205,14 @@ impl Gpu {
         self.is_useful()
     }
 
-    /// Releases the device's memory, its CUDA context and the registered host memory. A background
-    /// thread does this. The codec keeps working on the CPU.
+    /// Releases the device's memory, its CUDA context and the registered host memory, on a
+    /// background thread. The codec keeps working on the CPU.
     pub fn release(self) {
         let Self {
             selector, module, ..
         } = self;
-        // Drop this reference to the CUDA module first. The thread that drives the device then
-        // holds the last reference, so that thread releases the context.
+        // Drop this reference to the CUDA module first, so that the engine thread holds the last
+        // one. The context is then released on that thread.
         drop(module);
         selector.codec().engine().shutdown();
     }

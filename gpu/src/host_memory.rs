@@ -24,7 +24,7 @@ struct RegisteredRange {
     _owner: Box<dyn Any + Send + Sync>,
 }
 
-/// The address of an input shard that lies in registered memory.
+/// The address of a source shard that lies in registered memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RegisteredSlice {
     pub(crate) address: usize,

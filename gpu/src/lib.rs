@@ -77,7 +77,7 @@ pub use selector::{Costs, OffloadPolicy, Operation, StripeCost};
 #[deprecated(note = "renamed to `CUDA_LIBRARIES`")]
 pub const LOOKED_FOR: [&str; 2] = CUDA_LIBRARIES;
 
-// `When` is the former name of `OffloadPolicy`. It is re-exported under that name, because `use
-// When::*` would not compile with a deprecated type alias.
+// `When` is the former name of `OffloadPolicy`. It is a re-export rather than a deprecated type
+// alias, because `use When::*` does not compile with an alias.
 #[doc(hidden)]
 pub use selector::OffloadPolicy as When;

@@ -1,9 +1,10 @@
 //! Measures the time to encode or reconstruct a stripe on the CPU and on the GPU (the *device*).
-//! Benchmarks report the results. The codec also uses results measured at startup to decide which
-//! stripes it offloads to the GPU.
+//! The benchmarks report these times. The codec also measures them at startup, to decide which
+//! stripes to offload to the GPU.
 //!
-//! A round repeats one operation for a short time. CPU rounds and GPU rounds alternate, so that a
-//! change in machine load affects both alike. Each result is the median over its rounds.
+//! Measurement runs in rounds, each of which repeats one operation for a short time. CPU rounds and
+//! GPU rounds alternate, so that a change in machine load affects both alike. Each result is the
+//! median over its rounds.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use crate::codec::DeviceCodec;
 use crate::device::Device;
 use crate::selector::{Costs, Operation, StripeCost};
 
-/// Shard sizes that are measured. Any other size is assumed to cost the same as the next smaller
+/// Shard sizes that are measured. For any other size, the codec uses the result of the next smaller
 /// measured size.
 const MEASURED_SHARD_SIZES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Number of rounds from which the median is taken.
@@ -136,9 +137,10 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Measures the cost of each operation and shard size. The buffer must hold 14 shards of the
-/// maximum size. Each result records whether that buffer is registered with the CUDA driver. Takes
-/// well under a second.
+/// Measures the cost of each operation and shard size. Takes well under a second.
+///
+/// `stripe_buffer` must hold 14 shards of the maximum size. Each result records whether that buffer
+/// is registered with the CUDA driver.
 pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
     stripe_buffer: &mut [u8],

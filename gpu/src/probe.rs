@@ -13,8 +13,8 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::ffi::{self, DeviceInfo};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// Descriptions, for use in messages, of the libraries that [`probe`] tries to load. The first is
-/// the driver, and the second is the run-time compiler.
+/// Display names of the libraries that [`probe`] tries to load. The first is the driver, and the
+/// second is the run-time compiler.
 pub const CUDA_LIBRARIES: [&str; 2] = [
     "libcuda.so (the NVIDIA driver)",
     "libnvrtc.so (the run-time compiler)",
@@ -32,7 +32,7 @@ pub struct Probe {
 }
 
 /// Detects the driver, the run-time compiler and the devices. Creates no CUDA context on any
-/// device. The timeout is one minute, multiplied by the process-wide timeout factor (`TimeScale`).
+/// device. Gives up after one minute. The process-wide `TimeScale` factor applies to that timeout.
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)

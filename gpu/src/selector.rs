@@ -6,7 +6,7 @@
 //!
 //! If some cores are idle, the selector picks the option with the lower latency. If all cores are
 //! already encoding, it picks the option that uses less CPU time. Offloading also takes CPU time,
-//! because the CPU still does the copies and checksums.
+//! because the CPU still copies the shards and computes their checksums.
 //!
 //! Invariant: no stripe is offloaded before the device has been measured, unless the policy is
 //! [`OffloadPolicy::Always`].
@@ -33,9 +33,10 @@ pub enum OffloadPolicy {
     Always,
 }
 
-/// Timeout for slow driver calls at process startup. The driver may have to compile the kernels.
-/// Without the NVIDIA persistence daemon, the driver also reinitialises every GPU in the machine,
-/// which takes 1 to 3 s per GPU (docs.nvidia.com/deploy/driver-persistence, "Overview").
+/// Timeout for driver calls at process startup, which can be slow for two reasons. The driver may
+/// have to compile the kernels. Without the NVIDIA persistence daemon, it also reinitialises every
+/// GPU in the machine, which takes 1 to 3 s per GPU (docs.nvidia.com/deploy/driver-persistence,
+/// "Overview").
 pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An erasure coding operation on a stripe.
@@ -57,7 +58,7 @@ pub struct StripeCost {
     /// Whether the data is in registered memory. The device reads such memory directly, without a
     /// copy into a staging buffer.
     pub in_place: bool,
-    /// Latency on the CPU, which equals the CPU time used.
+    /// Time to process the stripe on the CPU. This is both the latency and the CPU time used.
     pub cpu: Duration,
     /// Latency on the device.
     pub device: Duration,
@@ -109,8 +110,8 @@ impl Costs {
     }
 
     /// Returns the smallest measured shard size at which the device is chosen for encoding, or
-    /// `None` if it is never chosen. `is_registered` selects the costs for registered memory.
-    /// `is_cpu_saturated` means that all cores are already encoding.
+    /// `None` if it is never chosen. `is_registered` says whether the stripe is in registered
+    /// memory. `is_cpu_saturated` says whether all cores are already encoding.
     #[must_use]
     pub fn min_offloaded_shard_bytes(
         &self,
@@ -245,9 +246,9 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// True if any stripe may be offloaded, in which case the caller must not encode a stripe in
-    /// parts. Costs are looked up by shard size, and were measured for whole stripes. A part has
-    /// shorter shards, so it would be given the cost of a smaller stripe.
+    /// True if any stripe may be offloaded. The caller must then pass whole stripes. The selector
+    /// looks up costs by shard size, so it would mistake a slice of a large stripe for a small
+    /// stripe.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.device_codec.takes_whole_stripes()
     }

@@ -1,9 +1,9 @@
 //! Describes a GPU kernel's work on one stripe, and builds the kernel's parameters. The layout of
 //! the parameters must match the structs in `kernel/code.cu` exactly.
 //!
-//! A stripe's buffer holds up to fourteen shards of equal length back to back: the ten sources in
-//! the order of [`StripeOperation::sources`], then the outputs. A kernel therefore needs no other
-//! memory, and its output is contiguous.
+//! A stripe's buffer holds up to fourteen shards of equal length, back to back. The ten source
+//! shards come first, in the order of [`StripeOperation::sources`]. The output shards follow. A
+//! kernel therefore needs no other memory, and its output is contiguous.
 
 use tenfour_erasure::ReconstructionPlan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -14,9 +14,9 @@ pub(crate) const STRIPES_PER_LAUNCH_MAX: usize = 24;
 pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Maximum number of output shards that are rebuilt with a plain matrix product. Up to this count,
-/// the product needs fewer multiplications than syndrome decoding (see [`ReconstructionPlan`]), and
-/// no more memory traffic. More outputs are rebuilt by syndrome decoding.
+/// Maximum number of output shards that are rebuilt with a plain matrix product. Beyond this count,
+/// syndrome decoding is used (see [`ReconstructionPlan`]). Up to this count, the matrix product
+/// needs fewer multiplications and no more memory traffic.
 const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
 
 /// The kernels of `kernel/code.cu`. The digit in a name is the number of shards that the kernel
@@ -160,7 +160,8 @@ impl StripeOperation {
     }
 }
 
-/// The device addresses of a stripe's shards. Matches `Stripe` in `kernel/code.cu`.
+/// The device addresses of a stripe's shards. Must match the layout of the stripe struct in
+/// `kernel/code.cu`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Stripe {

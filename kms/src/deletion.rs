@@ -18,8 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Disables a key immediately, and schedules its deletion after `waiting_period`.
 ///
 /// The metadata service advances cluster time only on demand, for example while a key is pending
-/// deletion. Cluster time may therefore be arbitrarily stale, and a waiting period that starts from
-/// it could end too early. To avoid that, this function takes three steps:
+/// deletion. Cluster time may therefore be arbitrarily stale. A waiting period that started from a
+/// stale time would end too early, so this function takes three steps:
 ///
 /// 1. Mark the key as pending deletion, without a deletion time. This makes cluster time advance.
 /// 2. Wait until cluster time has advanced.

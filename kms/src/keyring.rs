@@ -55,9 +55,9 @@ pub struct KeyringKey {
     pub state: KeyState,
     /// Scheduled deletion time, in Unix seconds.
     ///
-    /// The deletion is timed by the metadata service's clock (cluster time). The service keeps that
-    /// clock running while any key document contains this field's name. The JSON must therefore
-    /// omit the field when it is unset.
+    /// The deletion is timed by the metadata service's clock (cluster time). The service advances
+    /// that clock as long as any key document contains the name of this field. The JSON must
+    /// therefore omit this field when it is unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
     /// If set, a requester may use the key with SSE-KMS only if a policy allows that use.
@@ -75,7 +75,7 @@ pub struct KeyVersion {
     pub id: u32,
     /// Creation time, in Unix seconds.
     pub created_s: u64,
-    /// Identifies the master key that seals this version.
+    /// The name of the master key that seals this version.
     pub master: String,
     pub sealed: String,
 }
@@ -173,8 +173,8 @@ impl Keyring {
     /// Returns the master key with which to seal new key material. This is the one that sealed the
     /// newest key version, or the first configured master key if the keyring is empty.
     ///
-    /// A newly configured master key is thus not used until the keyring is resealed with it. Until
-    /// then, some gateways may not have it.
+    /// A newly configured master key may not have reached every gateway yet. It is therefore not
+    /// used until the keyring is resealed with it.
     fn master_key_for_sealing<'a>(
         &self,
         master_keys: &'a MasterKeys,
@@ -383,7 +383,8 @@ impl KeyringKey {
         Ok(())
     }
 
-    /// Unseals the newest version. Returns its id, and its key material as a `WrappingKey`.
+    /// Unseals the newest version of the key. Returns the version's id, and its key material as a
+    /// `WrappingKey`.
     pub(super) fn unseal_newest(
         &self,
         master_keys: &MasterKeys,

@@ -35,8 +35,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
-/// First byte of a stored data key that was wrapped with a keyring key. It is followed by that
-/// keyring key's version id as a big-endian `u32`, and then by the wrapped data key.
+/// First byte of a stored data key that was wrapped with a keyring key. The next four bytes hold
+/// the version id of that keyring key, as a big-endian `u32`. The wrapped data key follows.
 const KEYRING_WRAPPED_TAG: u8 = 1;
 /// First byte of a stored data key that was wrapped through an external key service.
 const SERVICE_WRAPPED_TAG: u8 = 2;
@@ -75,8 +75,8 @@ pub enum EncryptionRequest {
         key_id: Option<String>,
         /// The SSE-KMS encryption context, as the JSON text that the client sent.
         encryption_context: Option<String>,
-        /// Whether objects may share one key from a key service, to save requests to it. Reported
-        /// to clients as `BucketKeyEnabled`.
+        /// Whether several objects may share one key that a key service generated, which saves
+        /// requests to that service. Reported to clients as `BucketKeyEnabled`.
         is_bucket_key_enabled: bool,
     },
     /// SSE-C, with a key sent in each request.
@@ -123,8 +123,8 @@ pub enum KeyError {
          request"
     )]
     CustomerKeyNeeded,
-    /// A stored key is malformed, or fails authentication even with the correct wrapping key. It
-    /// may be a wrapped data key or a sealed keyring key.
+    /// A stored key (a wrapped data key or a sealed keyring key) is malformed, or fails
+    /// authentication even with the correct wrapping key.
     #[error("the object's data key cannot be decrypted: the stored key is damaged")]
     Damaged,
     /// The requested key operation is invalid. The string says why.
@@ -210,9 +210,9 @@ impl KeyManager {
         )
     }
 
-    /// Fails if the object's keyring key is missing, disabled or pending deletion. The error is the
-    /// one that [`KeyManager::unwrap_data_key`] would return. This check unwraps nothing, so it
-    /// needs no master key or key service.
+    /// Fails if the keyring key that wraps an object's data key is missing, disabled or pending
+    /// deletion. The error is the one that [`KeyManager::unwrap_data_key`] would return. This check
+    /// unwraps nothing, so it needs no master key or key service.
     pub async fn check_key_usable(
         &self,
         config: &Config,

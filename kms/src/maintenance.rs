@@ -1,6 +1,6 @@
-//! Periodic maintenance of encryption keys. Evicts expired entries from the caches of keys that
-//! came from external key services. Also deletes keys from the cluster's keyring once their
-//! deletion waiting period has ended.
+//! Periodic maintenance of encryption keys. Keys from external key services are evicted from the
+//! cache when they expire. Keys in the cluster's own keyring are deleted when their scheduled
+//! deletion time has passed.
 
 use crate::keyring::Keyring;
 use crate::{KeyError, KeyManager, store};
@@ -70,8 +70,9 @@ impl KeyManager {
         })
     }
 
-    /// Returns two gauges as name-value pairs. One is 1 if this gateway has no master key. The
-    /// other is 1 if it has the wrong master key.
+    /// Returns two gauges as name-value pairs. `master_key_missing` is 1 if this gateway has no
+    /// master key. `master_key_wrong` is 1 if the keyring is sealed with a master key that this
+    /// gateway lacks.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
         let state = self.master_key_state();
         let is_missing = matches!(state, MasterKeyState::NotConfigured { .. });

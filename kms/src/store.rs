@@ -1,4 +1,5 @@
-//! Storage for the keyring, which holds the cluster's encryption keys as one JSON document each.
+//! Storage for the keyring, which holds the cluster's encryption keys. Each key is one JSON
+//! document in the cluster configuration.
 //!
 //! Updates use optimistic concurrency. A change is computed from the latest revision of the
 //! documents, and is committed only if that revision is still the latest.
@@ -27,8 +28,8 @@ pub trait KeyringStore: Send + Sync {
     /// Fetches the latest cluster configuration.
     async fn latest_config(&self) -> Result<Arc<Config>, KeyError>;
 
-    /// Returns the time on which a majority of the cluster's machines agree, in Unix seconds.
-    /// Returns `None` if the time is not known yet.
+    /// Returns the cluster time, in Unix seconds. This is the time on which a majority of the
+    /// cluster's machines agree. Returns `None` if it is not known yet.
     async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError>;
 
     /// Commits the changes if the documents are still at `expected_revision`. Returns `true` once the

@@ -302,8 +302,8 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
     );
 }
 
-/// A store that delegates to `inner`, but returns a stale cached configuration. It reports
-/// `cluster_time_s` as the time of the metadata service's clock.
+/// A store that delegates to `inner`, except that its cached configuration and its cluster time are
+/// fixed.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
     stale_config: Arc<Config>,

@@ -1,5 +1,5 @@
-//! Benchmarks commits and linearizable reads through the client, against three replicas over
-//! loopback TCP with real flushes.
+//! Benchmarks the metadata service's commits and linearizable reads. One client talks to three
+//! replicas over loopback TCP, and the replicas flush to a real disk.
 //!
 //! Run with `cargo bench -p tenfour-metadata` (or `--profile release`). For 1, 16 and 64 concurrent
 //! callers, the benchmark prints operations per second, median latency, and CPU time per operation.

@@ -2,8 +2,8 @@
 //! `fuzz/corpus`. The state machine's fuzz targets are in `state/fuzz.rs`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
-//! input was valid. Where a checksum would reject almost all input, the bytes are also tried with a
-//! valid checksum.
+//! input was valid. Random input almost never has a valid checksum, so targets for checksummed
+//! formats also try the bytes with the checksum corrected.
 
 pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 
@@ -32,8 +32,9 @@ use tenfour_types::limits::MESSAGE_BYTES_MAX;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 
-/// Checks that a stream yields the same frames no matter where it is split into two chunks, and
-/// that each frame re-encodes to its original bytes.
+/// Fuzzes the frame parser. The first byte selects where the rest is split into two chunks. Checks
+/// that the split does not change the parsed frames, and that each frame re-encodes to its original
+/// bytes.
 pub fn frames(bytes: &[u8]) -> bool {
     let Some((&split_offset, stream)) = bytes.split_first() else {
         return false;
@@ -188,8 +189,8 @@ pub fn marks(bytes: &[u8]) -> bool {
     check_block(&mark::with_checksum(bytes)) | check_block(bytes)
 }
 
-/// Fuzzes `intact_prefix_bytes`, which finds where to truncate a torn write-ahead journal of the
-/// fjall storage engine. Checks that the truncation is idempotent.
+/// Fuzzes `intact_prefix_bytes`, which finds where to truncate a torn journal (the write-ahead log
+/// of the fjall storage engine). Checks that the truncation is idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
     let intact_prefix_len = |bytes: &[u8]| {
         intact_prefix_bytes(bytes)
@@ -243,8 +244,8 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
     true
 }
 
-/// Fuzzes the formats of incremental backups. The first byte selects one of three formats: the log
-/// of changed keys, an incremental backup's rows, or a backup catalogue.
+/// Fuzzes the formats of incremental backups. The first byte selects the change log (which records
+/// changed keys), the rows of an incremental backup, or a backup catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
     let Some((&format_selector, bytes)) = bytes.split_first() else {
         return false;

@@ -45,8 +45,9 @@ use thiserror::Error;
 const FROM_REPLICA_MARKER_SUFFIX: &str = " of a replica";
 /// Error message for when neither the restored replica nor its staging directory exists.
 ///
-/// The staging directory is inside the replica's directory if that is a mount point, and next to it
-/// otherwise. Mounting or unmounting a disk there during a restore therefore changes its path.
+/// If the replica's directory is a mount point, the staging directory is inside it. Otherwise the
+/// staging directory is next to it. Mounting or unmounting a disk at the replica's directory during
+/// a restore therefore changes the staging path.
 const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted at this path during the \
      restore. Nothing was installed. Run the command again";
 
@@ -130,7 +131,7 @@ pub struct RestoreInput<'a, 's> {
     pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
     pub other_replica_addresses: &'a BTreeMap<u64, HostPort>,
-    /// The ids of writer leases, backups and disks that were in use when the cluster stopped. The
+    /// The ids of gateway leases, backups and disks that were in use when the cluster stopped. The
     /// restored cluster must not issue them again.
     pub used_ids: &'a UsedIds,
     /// All shards on the data disks, ordered by stripe id. With `None`, the restored metadata is
@@ -174,8 +175,8 @@ impl StagedRestore {
         Ok(occupied_dirs)
     }
 
-    /// Moves the contents of `dir` aside under a name that includes `timestamp_s`, and returns the
-    /// new path.
+    /// Moves the contents of `dir` to a new directory whose name includes `timestamp_s`, and
+    /// returns that directory's path.
     pub fn move_aside(&self, dir: &Path, timestamp_s: u64) -> Result<PathBuf, RestoreError> {
         ReplicaDir::new(dir).move_aside(timestamp_s)
     }
@@ -248,8 +249,8 @@ pub fn stage_restore(
         .iter()
         .chain(rebuilt_addresses)
         .map(|(id, address)| {
-            // Replicas that are not rebuilt get a new random incarnation too. That incarnation
-            // matches no existing database, so these replicas count as having lost their data.
+            // Replicas that are not rebuilt get a new random incarnation too. It matches no
+            // existing database, so the cluster treats those replicas as having lost their data.
             let replica = Replica {
                 address: address.to_string(),
                 incarnation: rand::random(),

@@ -4,8 +4,8 @@
 //! Run with `cargo bench -p tenfour-node --bench store -- [DIR]`. `DIR` defaults to the temporary
 //! directory.
 //!
-//! Every append is acknowledged after a real `fdatasync`. CPU time covers the whole process,
-//! including building and verifying shard headers.
+//! Every append is acknowledged after a real `fdatasync`. The reported CPU time is that of the
+//! whole process, so it includes building and verifying shard headers.
 
 #![allow(clippy::unwrap_used)] // A benchmark stops at the first error.
 
@@ -115,7 +115,7 @@ fn bench_appends(
     keys
 }
 
-/// A buffer whose append has completed, and that can be reused for the next shard.
+/// A buffer that can be reused for the next shard, because its append has completed.
 struct FreeBuffer(AlignedBuffer);
 
 fn submit_append(

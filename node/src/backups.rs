@@ -1,11 +1,10 @@
 //! Deletes the shards of obsolete metadata backups from this node's disks.
 //!
-//! Metadata group 0 lists the backups, and decides which of them to retain. A backup is obsolete if
-//! it is not retained and is older than the newest complete backup. This applies to incomplete
-//! backups too.
+//! Metadata group 0 keeps the list of backups, and decides which of them to retain. A backup,
+//! complete or not, is obsolete if it is not retained and a newer backup has completed.
 //!
-//! A backup that is unknown to group 0 is kept. It may have started after this node fetched the
-//! list. It may also date from before the metadata was restored or reinitialised.
+//! A backup that is unknown to group 0 is kept. That backup may have started after this node
+//! fetched the list, or it may date from before the metadata was restored or reinitialised.
 //!
 //! After a restore, the earlier backups are protected until an operator confirms the restored
 //! metadata with `tenfour admin collect resume`. Until then, only backups that started since the
@@ -68,8 +67,8 @@ impl BackupRetention {
 }
 
 /// Fetches the list of backups from metadata group 0. Below cluster feature level 3, falls back to
-/// the older `Backups` query. That query suffices, because those levels have no incremental or
-/// concurrent backups.
+/// the older `Backups` query. The older query is enough there, because incremental and concurrent
+/// backups require level 3.
 async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
@@ -118,10 +117,11 @@ fn start_removals<M: RecordMemory>(
 
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
-/// `metadata_state_id` is a random id that changes when the metadata is restored or reinitialised. Each
-/// disk stores the id of the metadata that it trusts. If the two ids match, every obsolete backup
-/// is deleted. Otherwise only those numbered above `last_backup_before_restore` are deleted, or
-/// none if that is `None`.
+/// `metadata_state_id` is a random id that changes when the metadata is restored or reinitialised.
+/// Each disk stores the id of the metadata that it trusts. If the two ids match, every obsolete
+/// backup is deleted. If they differ, an obsolete backup is deleted only if its number is above
+/// `last_backup_before_restore`. Nothing is deleted if they differ and `last_backup_before_restore`
+/// is `None`.
 ///
 /// The ids are compared because a reinitialised metadata service numbers its backups from 1 again.
 /// That could make the backups of the lost metadata look obsolete.
@@ -236,7 +236,7 @@ mod tests {
         store
     }
 
-    /// Returns a series in which only backup 5 is retained.
+    /// Returns a backup list in which only backup 5 is retained.
     fn series_retaining_backup_5() -> BackupSeries {
         let newest_backup = BackupInfo {
             number: 5,

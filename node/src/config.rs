@@ -14,16 +14,17 @@ pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
 /// Default size of the memory for direct reads. In a direct read, a node sends data straight to a
 /// client instead of through a gateway.
 pub const DIRECT_READ_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum for `NodeConfig::client_bytes`, and for `NodeConfig::client_dc_bytes` if that is not 0.
+/// Minimum size of the memory for direct reads. Applies to `NodeConfig::client_bytes`, and to
+/// `NodeConfig::client_dc_bytes` unless that is 0.
 pub const DIRECT_READ_BYTES_MIN: usize = 16 << 20;
 /// Maximum number of connections to each listener for direct reads.
 pub const DIRECT_READ_CONNECTIONS_MAX: usize = 2048;
-/// Default size of a segment, one of the files in which a disk stores its shards.
+/// Default size of a segment file. Each disk stores its shards in segment files.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
 /// Minimum RDMA-registered memory for repair. It fits one stripe with shards of the maximum size.
 pub const REPAIR_BYTES_MIN: usize = 32 << 20;
-/// Default repair memory; 0 means that the size is derived from the number of disks.
+/// Default size of the repair memory. 0 means that the size is derived from the number of disks.
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
 /// Upper limit of the automatically sized repair memory.
 const AUTO_REPAIR_BYTES_MAX: usize = 512 << 20;
@@ -36,8 +37,9 @@ pub const REBALANCE_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 /// Resource limits of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairConfig {
-    /// Size of the RDMA-registered memory for repair. Must be 0 or at least [`REPAIR_BYTES_MIN`]. 0
-    /// means [`REPAIR_BYTES_MIN`] per disk, up to a fixed limit.
+    /// Size of the RDMA-registered memory for repair. Must be at least [`REPAIR_BYTES_MIN`], or 0
+    /// for automatic sizing. The automatic size is [`REPAIR_BYTES_MIN`] per disk, up to a fixed
+    /// limit.
     pub memory_bytes: usize,
     /// Maximum rate at which repair reads from other nodes. 0 means no fixed limit: repair uses
     /// whatever disk and network bandwidth is spare.
@@ -58,7 +60,7 @@ impl Default for RepairConfig {
 }
 
 impl RepairConfig {
-    /// Returns the repair memory of a node with this many disks.
+    /// Returns the size of the repair memory for a node with `disk_count` disks.
     pub fn memory_bytes_for_disks(&self, disk_count: usize) -> usize {
         match self.memory_bytes {
             0 => disk_count
@@ -74,7 +76,7 @@ pub const GC_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
 
 /// Default compaction rate per disk.
 pub const COMPACTION_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
-/// Default pause between two garbage collection passes over a node's disks.
+/// Default for [`GcConfig::pause_between_rounds`].
 pub const GC_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Resource limits of garbage collection.
@@ -86,8 +88,8 @@ pub struct GcConfig {
     /// Maximum compaction rate per disk; 0 for unlimited. Does not apply while the disk is nearly
     /// full.
     pub compaction_bytes_per_second: u64,
-    /// Pause between two rounds, each of which scans all stored shards. While nothing changes, the
-    /// collector checks at this interval whether another round is needed.
+    /// Pause between two garbage collection rounds. A round scans all of the node's stored shards,
+    /// and is skipped if nothing has changed since the previous round.
     pub pause_between_rounds: Duration,
 }
 
@@ -143,11 +145,12 @@ pub struct NodeConfig {
     /// The newest known cluster map. The node applies it before serving any peer.
     /// [`crate::Node::set_cluster_map`] supplies later maps.
     pub map: Arc<ClusterMap>,
-    /// Size of the registered memory for shard transfers. Three quarters are divided into staging
-    /// slots, which are the buffers into which peers write shards. The rest serves reads.
+    /// Size of the RDMA-registered memory for shard transfers. Three quarters of it are divided
+    /// into staging slots, which are the buffers into which peers write shards. The rest serves
+    /// reads.
     pub staging_bytes: usize,
-    /// Number of staging slots per peer. When staging memory runs short, newly connected peers get
-    /// fewer, but at least one.
+    /// Number of staging slots per peer. When staging memory runs short, a newly connected peer
+    /// gets fewer slots, but at least one.
     pub slots_per_peer: u16,
     /// The endpoints on which the node accepts clients for direct reads. Empty by default.
     pub client_listen: Vec<ListenEndpoint>,

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_types::DiskId;
 
-/// The state of a configured disk that is not open. The error messages in its variants do not
-/// include the disk's id.
+/// The state of a configured disk that is not open. The error messages stored in the variants do
+/// not include the disk's id.
 #[derive(Clone, Debug)]
 pub(crate) enum DiskOpenState {
     /// Opening is in progress.
@@ -17,7 +17,7 @@ pub(crate) enum DiskOpenState {
     /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
     /// The directory holds a different disk than the configured one. That disk may belong to this
-    /// node or to another. The fields are its id and the error message.
+    /// node or to another. The fields are the id of the disk that was found, and the error message.
     Misplaced(DiskId, String),
 }
 

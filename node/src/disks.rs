@@ -6,8 +6,8 @@
 //! - *Missing*: its directory is absent or empty, perhaps because it is not mounted yet. The node
 //!   waits for it.
 //! - *Misplaced*: it was found in a directory that is configured for another disk.
-//! - *Lost*: the node has given up on it, and reported that through `on_poison`. The cluster never
-//!   trusts a lost disk again.
+//! - *Lost*: the node has given up on it, and has reported that through the `on_poison` callback.
+//!   The cluster never trusts a lost disk again.
 //!
 //! A disk that stops responding while it is being opened is marked as lost after
 //! `hung_disk_timeout`.
@@ -37,7 +37,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// How long to keep retrying at `FAST_RETRY_INTERVAL` when another process holds a disk's lock.
-/// After a restart, the node's previous process may still hold the lock.
+/// Just after a restart, that may be the node's previous process.
 const FAST_RETRY_PERIOD: Duration = Duration::from_secs(5);
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry interval once `FAST_RETRY_PERIOD` has passed. A disk can stay locked for a long time, because
@@ -52,9 +52,9 @@ pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for the other disks to open before a disk is marked as lost. Opening them may
 /// reveal that the supposedly lost disk is merely mounted in the wrong directory.
 const MISPLACED_DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of segment files that are scanned to update the shard index before the disk is
-/// served. If more are missing from the index, they are scanned in the background instead. A crash
-/// alone never leaves that many segments unindexed.
+/// Maximum number of unindexed segment files that are added to the shard index before the disk is
+/// served. If more segments are unindexed, they are scanned in the background instead. A crash
+/// alone never leaves that many.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of the reason that a heartbeat reports for an offline disk.
 const OFFLINE_REASON_CHARS_MAX: usize = 300;
@@ -131,8 +131,8 @@ pub(crate) struct DiskOpener {
 
 struct OpenerState {
     node_state: Arc<SharedNodeState>,
-    /// The error of each disk that failed to open, by the disk's position in the configuration. One
-    /// of them is reported if no disk opens.
+    /// The error of each disk that failed to open, keyed by the disk's index in the configuration.
+    /// One of these errors is reported if no disk opens.
     open_errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open_disk: Box<OpenDiskFn>,
     on_poison: OnPoison,
@@ -320,8 +320,8 @@ impl OpenerState {
             .send_modify(|states| drop(states.insert(disk_config.id, open_state)));
     }
 
-    /// Waits up to `missing_disk_timeout` for a missing disk, and returns whether it appeared.
-    /// Otherwise calls `mark_lost_unless_misplaced`.
+    /// Waits up to `missing_disk_timeout` for a missing disk, and returns whether it appeared. If
+    /// it did not appear, calls `mark_lost_unless_misplaced`.
     async fn wait_for_disk_or_mark_lost(&self, disk_config: &DiskConfig) -> bool {
         if timeout(
             self.missing_disk_timeout,
@@ -392,7 +392,7 @@ impl OpenerState {
             .map_err(|error| into_start_error(error.into()))?;
         // On a retry after a transient error, keep the `OpenFailed` state until opening makes
         // progress or `SLOW_RETRY_INTERVAL` passes. Switching to `Opening` at once would clear the
-        // offline-disk alert on every retry.
+        // cluster's alert about this offline disk on every retry.
         let state_update_deadline = Instant::now()
             + if is_retry {
                 SLOW_RETRY_INTERVAL.scaled()

@@ -78,7 +78,8 @@ pub struct Node {
 
 impl Node {
     /// Opens the disks and starts serving, on the current runtime. A failed, slow or missing disk
-    /// does not block the others, and is served once it opens. Fails if no disk can be opened.
+    /// does not block the others. A disk that opens late is served from then on. Fails if no disk
+    /// can be opened.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_with_disks(config, |disk_config| {
             RealDisk::open(&disk_config.dir)
@@ -147,8 +148,8 @@ impl Node {
 
     /// Returns the disks that failed to open, with the reasons.
     ///
-    /// Those that are marked as lost also appear in [`Node::watch_poisoned_disks`]. The others need
-    /// an operator, who must either mount the disk, or correct the configuration and restart the
+    /// Those that are marked as lost also appear in [`Node::watch_poisoned_disks`]. For each of the
+    /// others, an operator must either mount the disk, or correct the configuration and restart the
     /// node.
     pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
         let failed_disks = self
@@ -176,8 +177,8 @@ impl Node {
         disk_ids.collect()
     }
 
-    /// Returns the configured disks that are not fully in service, with their directories and the
-    /// reasons.
+    /// Returns the configured disks that are not fully in service, each with its directory and the
+    /// reason.
     pub fn offline_disks(&self) -> Vec<OfflineDisk> {
         disks::offline_disks(&self.config, &self.state)
     }
@@ -204,24 +205,25 @@ impl Node {
         self.state.watch_open_disks()
     }
 
-    /// Watches the disks that were marked as lost at startup, or were poisoned later. A disk is
-    /// poisoned when a fatal error takes it out of service. A missing disk is marked as lost only
-    /// after [`NodeConfig::missing_disk_timeout`].
+    /// Watches the disks that the node has given up on. These are the disks that were marked as
+    /// lost because they did not open, and the open disks that a fatal error took out of service
+    /// (poisoned disks). A missing disk is marked as lost only after
+    /// [`NodeConfig::missing_disk_timeout`].
     pub fn watch_poisoned_disks(&self) -> watch::Receiver<Vec<DiskId>> {
         self.poisoned_disks.clone()
     }
 
-    /// Applies a newer cluster map, and ignores an older one.
+    /// Applies `map`, unless the node already has a newer cluster map.
     ///
-    /// From then on, the node does not serve disks that the map marks as `out`. It also rejects
-    /// requests that were based on an older map and are affected by the change (see
+    /// From then on, the node does not serve disks that the map marks as `out`. It also rejects a
+    /// request that was based on an older map, if the change of map affects that request (see
     /// `service::epoch_check`).
     pub fn set_cluster_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map_if_newer(map);
     }
 
-    /// Passes the cluster feature level to the open disks, which may then write that level's
-    /// on-disk formats.
+    /// Passes the cluster feature level to the open disks. They may then write the on-disk formats
+    /// that this level introduces.
     pub fn set_feature_level(&self, feature_level: Level) {
         self.state
             .open_disks()
@@ -230,8 +232,9 @@ impl Node {
     }
 
     /// Returns a disk that has served this cluster before, but is missing from the metadata
-    /// service's cluster map. Such a disk shows that the service was reinitialized. The node must
-    /// then not register with the service, and must stop if it is already running.
+    /// service's cluster map. Such a disk shows that the metadata service was reinitialized. In
+    /// that case the node must not register with the service, and must stop if it is already
+    /// running.
     pub async fn find_disk_unknown_to_metadata(
         &self,
         metadata: &Metadata,
@@ -262,8 +265,8 @@ impl Node {
         BackupRetention::start(self.state.watch_open_disks(), metadata)
     }
 
-    /// Keeps a file with the addresses of all nodes and metadata replicas up to date on each of
-    /// this node's disks, until the returned handle is dropped.
+    /// Maintains a topology file on each of this node's disks, until the returned handle is
+    /// dropped. The file lists the current addresses of all nodes and metadata replicas.
     pub fn start_topology_file_updater(&self, metadata: Metadata) -> TopologyFileUpdater {
         TopologyFileUpdater::start(Arc::clone(&self.state), metadata)
     }
@@ -309,7 +312,7 @@ pub enum StartError {
     /// Failed to allocate and register the RDMA memory for shard transfers.
     #[error("failed to allocate registered memory for shard transfers: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
-    /// A listener for the cluster or for clients cannot be opened.
+    /// Failed to open a listener for cluster peers or for clients.
     #[error(transparent)]
     Listen(tenfour_rdma::ListenError),
     /// A bug: opening a disk panicked.
@@ -333,7 +336,7 @@ impl StartError {
 
     /// Returns whether the error reports a missing disk. [`Node::start`] returns such an error only
     /// if all disks are missing, for example because they are not mounted yet. The caller can then
-    /// wait with [`wait_for_any_disk`], and retry.
+    /// call [`wait_for_any_disk`], and retry.
     pub fn is_missing(&self) -> bool {
         matches!(
             self,

@@ -3,11 +3,11 @@
 //! If a disk's node is stopped, the disk is read directly from its directory. If the node is
 //! running and waiting for the metadata service, the disk is read through the node.
 //!
-//! A backup consists of encrypted *chunks*, each stored as one erasure-coded stripe. Up to four
-//! shards of a stripe may be missing. A *copy* is one shard as stored on one disk.
+//! A backup consists of encrypted *chunks*, each stored as one erasure-coded stripe. A chunk stays
+//! readable with up to four of its shards missing. A *copy* is one shard as stored on one disk.
 //!
-//! A stripe id normally contains the lease id of the gateway that wrote the stripe. For a backup's
-//! stripe, that field holds the backup number instead.
+//! The `lease` field of a stripe id normally identifies the lease of the gateway that wrote the
+//! stripe. In a backup's stripes, that field holds the backup number instead.
 //!
 //! This module writes no shards. It verifies shards by their digests, and authenticates chunks with
 //! the cluster key.
@@ -220,11 +220,11 @@ impl RecoveryDisks {
         }
     }
 
-    /// Returns the shape of a backup's stripes, that is, their number of data shards. The shape is
-    /// encoded in each chunk's stripe id.
+    /// Returns the erasure-code layout (shape) of a backup's stripes, which sets their number of
+    /// data shards. The shape is read from a chunk's stripe id.
     ///
-    /// It cannot be inferred from the surviving shards. A stripe that has lost shards looks like
-    /// one that was written with fewer data shards.
+    /// The shape cannot be inferred from the surviving shards, because a stripe that has lost
+    /// shards looks like one that was written with fewer data shards.
     fn find_backup_shape(&self, backup_number: u64) -> Shape {
         let first_copies = self.sources.iter().filter_map(|source| {
             iter_copies_from(&**source, chunk_stripe_id(backup_number, 0), 1).next()
@@ -263,7 +263,8 @@ impl RecoveryDisks {
             used_ids.disks.push(source.node_and_disk_id());
             let mut next_start_stripe_id = Some(StripeId::from_bytes([0; StripeId::BYTES]));
             // Stripes with the same lease id or backup number are adjacent in key order, and there
-            // may be millions of them. Read only the first, and then skip the rest.
+            // may be millions of them. Read only the first of each such run, and then seek past the
+            // rest.
             while let Some(start_stripe_id) = next_start_stripe_id.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
@@ -462,7 +463,8 @@ fn decode_stripe_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) ->
 struct SnapshotReader {
     disks: Arc<RecoveryDisks>,
     backup_number: u64,
-    /// `None` until the first `read_shard`, because looking up the shape blocks on disk or network I/O.
+    /// The stripes' erasure-code layout. `None` until the first read, because looking it up blocks
+    /// on disk or network I/O.
     shape: Option<Shape>,
     remaining_chunk_numbers: Range<u64>,
     current_chunk: io::Cursor<Vec<u8>>,

@@ -24,11 +24,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Timeout for establishing the connection. The same timeout then applies again to receiving the
-/// other node's first message.
+/// Timeout for establishing the connection. Waiting for the other node's first message then has a
+/// separate timeout of the same length.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for requests that the other node serves from its own disks, without contacting further
-/// nodes. A timeout makes this node abandon the connection.
+/// nodes. If it expires, this node abandons the connection.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the other node may write into the buffer that was granted for a fetch.
 const GRANT_TTL: Duration = Duration::from_secs(120);
@@ -67,7 +67,8 @@ pub(crate) struct Peer {
 #[derive(Default)]
 struct PendingRequests {
     last_request_id: u32,
-    /// `None` once the connection has ended.
+    /// The channel for each pending request's response, by request id. `None` once the connection
+    /// has ended.
     response_senders: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
 }
 
@@ -124,8 +125,8 @@ impl Peer {
     /// Fetches a shard's whole payload into `range` of `buffer`. Returns the buffer and the shard's
     /// block checksums.
     ///
-    /// `make_request` builds the request from its id and from the RDMA address at which the other
-    /// node can write to `range`.
+    /// `make_request` builds the request. It receives the request id, and the RDMA address through
+    /// which the other node can write to `range`.
     pub(crate) async fn fetch(
         &self,
         buffer: Buffer,
@@ -149,8 +150,9 @@ impl Peer {
         }
     }
 
-    /// Sends a request, and waits for the response. `make_request` builds the request from its
-    /// newly assigned id. After a timeout, all pending and future requests on this connection fail.
+    /// Sends a request, and waits for the response. `make_request` receives a new request id, and
+    /// builds the request. After a timeout, all pending and future requests on this connection
+    /// fail.
     pub(crate) async fn request(
         &self,
         response_timeout: Duration,

@@ -32,8 +32,8 @@ impl RateLimiter {
         }
     }
 
-    /// Returns whether `unit_count` more units can be processed within `time_limit`, after the units
-    /// that earlier callers have already reserved.
+    /// Returns whether `unit_count` more units can be processed within `time_limit`. Includes the
+    /// wait for the units that earlier callers have already reserved.
     pub(crate) fn can_finish_within(&self, unit_count: usize, time_limit: Duration) -> bool {
         let units_per_second = self.units_per_second.load(Ordering::Relaxed);
         let required_ns = (unit_count as u64)

@@ -11,7 +11,7 @@ use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 const ROWS_PER_PAGE: u32 = 512;
 /// A query by selector is always preferred to a full scan if it selects at most this many placement
-/// groups, even if that is most of the cluster.
+/// groups. This holds even if the cluster has few other placement groups.
 const CHEAP_QUERY_PLACEMENT_GROUPS_MAX: usize = 256;
 
 /// Failure to fetch stripe rows.
@@ -53,9 +53,9 @@ pub(crate) async fn fetch_stripe_row(
 
 /// Returns whether a full scan is cheaper for the metadata service than a query by selector.
 ///
-/// For each page, a query by selector reads index entries from every selected placement group, and
-/// keeps only the lowest stripe ids. If many placement groups are selected, it discards thousands
-/// of entries per page.
+/// For each page, a query by selector reads a secondary index for every selected placement group,
+/// and keeps only the lowest stripe ids. If many placement groups are selected, it discards
+/// thousands of index entries per page.
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
     let selected_placement_group_count = selectors
         .iter()
@@ -70,8 +70,8 @@ fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize)
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScanFallback {
     All,
-    /// Only stripes with placement overrides. An override records that a shard is stored on a
-    /// different disk than the cluster map assigns.
+    /// Only stripes with placement overrides. An override records that a shard is not stored on the
+    /// disk that the cluster map assigns.
     WithOverrides,
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct StripeRowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
     fallback: ScanFallback,
-    /// Metadata groups that remain to be scanned.
+    /// Metadata groups that remain to be scanned, in reverse order.
     remaining_meta_groups: Vec<MetaGroupId>,
     known_meta_groups: Vec<MetaGroupId>,
     after_stripe_id: Option<StripeId>,
@@ -131,7 +131,7 @@ impl StripeRowScan {
     /// Returns the metadata group to scan next.
     ///
     /// If a metadata group was split during the scan, the scan may have missed a row that moved to
-    /// the new group. It then starts over when it reaches the end.
+    /// the new group. In that case, the scan starts over after the last group.
     fn next_meta_group(&mut self) -> Option<MetaGroupId> {
         if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
             let current_meta_groups = self.metadata.index_groups();
@@ -146,8 +146,8 @@ impl StripeRowScan {
     }
 
     /// Fetches a page through the metadata group's secondary index. Returns `None` if the caller
-    /// must fall back to a scan. That happens if the index is not enabled at the cluster's feature
-    /// level, if it is incomplete, or if too many placement groups are selected.
+    /// must use `scan_fallback` instead. That happens if the cluster's feature level has no such
+    /// index, if the index is incomplete, or if too many placement groups are selected.
     async fn scan_by_selectors(
         &self,
         meta_group: MetaGroupId,
@@ -375,8 +375,8 @@ mod tests {
             (0..40).step_by(2).collect::<Vec<_>>()
         );
         assert_eq!(placement_groups_of_scanned_rows(&[]).await, []);
-        // This cluster's map has no placement groups, so only `CHEAP_QUERY_PLACEMENT_GROUPS_MAX` decides
-        // when the scan falls back to reading all rows.
+        // This test cluster's map has no placement groups. So only
+        // `CHEAP_QUERY_PLACEMENT_GROUPS_MAX` decides when the scan falls back to reading all rows.
         let selectors_from_group_7 = |count: u32| {
             (7..7 + count)
                 .map(PlacementGroupId)

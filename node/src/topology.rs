@@ -1,5 +1,6 @@
-//! Stores the addresses of all nodes and metadata replicas on each of the node's disks, so that the
-//! addresses can be recovered if the metadata service is lost.
+//! Stores the cluster's *topology* on each of this node's disks. The topology is the list of
+//! addresses of all nodes and metadata replicas. It can then be recovered if the metadata service
+//! is lost.
 
 use crate::background::BackgroundTask;
 use crate::service::SharedNodeState;
@@ -67,8 +68,8 @@ fn current_topology(
         .iter()
         .map(|(node_id, node)| (*node_id, node.endpoints.clone()))
         .collect();
-    // Keep the previous replica list if the client's list is empty. It is empty just after the
-    // client connects, and until the Raft membership first changes.
+    // Keep the previous replica list if the metadata client's list is empty. The client's list
+    // stays empty from the time it connects until the Raft membership first changes.
     let cached_replicas = metadata.watch_replicas().borrow().addresses.clone();
     let replicas = if cached_replicas.is_empty() {
         previous_topology.replicas.clone()

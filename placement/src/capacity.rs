@@ -4,8 +4,8 @@
 //! 14 nodes, so the nodes with the least free space set the limit.
 //!
 //! A stripe's *tolerance* is the number of node failures that it survives. As nodes fill up, new
-//! stripes are spread over fewer nodes, which lowers their tolerance. Once it would fall below
-//! [`min_node_tolerance`], PUTs are rejected even if some nodes still have space.
+//! stripes are spread over fewer nodes, which lowers their tolerance. Once the tolerance would fall
+//! below [`min_node_tolerance`], PUTs are rejected even if some nodes still have space.
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
@@ -61,9 +61,8 @@ pub fn free_capacity_by_disk(disk_free_by_node: &[Vec<u64>], shape: Shape) -> Fr
         max_tolerance.disk_losses,
         min_tolerance.disk_losses,
     );
-    // The node estimate ignores the limit on a stripe's shards per disk. The disk estimate ignores
-    // the limit per node. Check both limits together, since the disks with free space may all be in
-    // one node.
+    // Each estimate respects only one limit: a stripe's shards per node, or its shards per disk.
+    // Check both limits together, because the disks with free space may all be in one node.
     let stripes_fit = |bytes_per_shard: u64| {
         let bytes_for_shards =
             |shard_count: usize| bytes_per_shard.saturating_mul(shard_count as u64);
@@ -116,9 +115,9 @@ fn capacity_for_tolerances(
         if tolerance_with_even_spread(remaining_free_bytes.len(), shape) >= max_tolerance {
             capacity.bytes_at_full_tolerance = capacity.shard_bytes;
         }
-        // Drop the failure domains that are now full, which are at the end of the list. If there
-        // were more domains than shards per stripe, fewer domains than shards have space left.
-        // Otherwise only one domain is known to be full.
+        // Drop the full failure domains, which are at the end of the list. At least one domain is
+        // now full. Also, fewer domains have space left than a stripe has shards, or another stripe
+        // would have fit.
         remaining_free_bytes
             .truncate((remaining_free_bytes.len() - 1).min(shape.total_shard_count() - 1));
     }
@@ -134,12 +133,12 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     )
 }
 
-/// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. A stripe
-/// spans all nodes, unless there are more nodes than shards. In that case each shard goes to a
-/// different node.
+/// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. Each stripe
+/// spans all nodes, or one node per shard if there are more nodes than shards.
 ///
 /// `remaining_free_bytes` holds each node's free bytes, in descending order. This function
-/// subtracts the bytes used, and sorts the slice again.
+/// subtracts the bytes used, and sorts the slice again. The same computation applies to disks
+/// instead of nodes.
 fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     let (base_shard_count, extra_shard_count) = shards_per_node(remaining_free_bytes.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
@@ -149,9 +148,10 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     let total_free_bytes = remaining_free_bytes
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
-    // Every node stores `base_shard_count` shards of each stripe, and may store one extra. Treat all the
-    // stripes as one large stripe whose shards have `bytes_per_shard` bytes. This closure returns
-    // how many bytes of extra shards a node can store while it keeps `reserved_bytes` free.
+    // Model all the stripes as one large stripe, whose shards have `bytes_per_shard` bytes. Every
+    // node stores `base_shard_count` of these shards, plus at most one shard's worth of extra
+    // bytes. This closure returns how many extra bytes a node can store while it keeps
+    // `reserved_bytes` free.
     let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, reserved_bytes: u64| {
         u128::from(
             free_bytes
@@ -175,8 +175,8 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
         extra_shards_fit(bytes_per_shard, 0)
     });
-    // Find the most free space that nodes can keep while the extra shards still fit. The extra
-    // shards then go to the emptiest nodes, which evens out the free space.
+    // Find the largest `reserved_bytes` for which the extra shards still fit. The extra shards then
+    // go to the nodes with the most free space, which evens out the free space.
     let reserved_bytes = max_satisfying(max_free_bytes, |reserved_bytes| {
         extra_shards_fit(bytes_per_shard, reserved_bytes)
     });
@@ -191,7 +191,7 @@ fn fill_with_stripes(remaining_free_bytes: &mut [u64], shape: Shape) -> u64 {
 }
 
 /// Returns the highest number up to `max` that satisfies `predicate`, by binary search. `predicate`
-/// must hold for 0 and be monotonic.
+/// must be true for 0. Once it is false, it must be false for all higher numbers.
 fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
     let (mut low, mut high) = (0, max);
     while low < high {
@@ -304,8 +304,8 @@ mod tests {
         );
     }
 
-    /// Writes stripes one at a time over all nodes with free space, emptiest node first. Returns
-    /// the number of stripes written.
+    /// Writes stripes one at a time over all nodes with free space, starting with the node that has
+    /// the most. Capacities are in shards. Returns the number of stripes written.
     fn simulate_fill(free_bytes: &[u64]) -> u64 {
         let (mut remaining_shard_capacity, mut stripe_count) = (free_bytes.to_vec(), 0);
         loop {

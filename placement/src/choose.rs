@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId, PlacementGroupId, Shape, ShardIndex};
 
-/// Number of placement groups to sample in search of one whose disks are all usable.
+/// Maximum number of placement groups to sample when looking for a group whose disks are all
+/// usable.
 const GROUP_SAMPLES_MAX: u64 = 16;
 
 impl ClusterMap {
@@ -45,10 +46,10 @@ impl ClusterMap {
         best_sample.map(|(_, group_id)| group_id)
     }
 
-    /// Given a stripe on `disks`, returns the shards by which a node exceeds its even share. Moving
-    /// those shards elsewhere spreads the stripe as evenly as possible over the nodes with free
-    /// space. A stripe has such shards if nodes were added and its placement group has not been
-    /// rebalanced yet.
+    /// Returns the shards that should move elsewhere to spread a stripe as evenly as possible over
+    /// the nodes with free space. These are the shards that a node would hold beyond its even share
+    /// if the stripe were written to `disks`. There are such shards if nodes were added and the
+    /// stripe's placement group has not been rebalanced yet.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -97,7 +98,7 @@ impl ClusterMap {
     /// never chosen.
     ///
     /// `other_disks` are the disks that hold the stripe's other shards. The caller may also include
-    /// disks on which a write may or may not have succeeded, so that their nodes are avoided too.
+    /// disks where the outcome of a write is unknown, so that their nodes are avoided too.
     pub fn choose_substitutes(
         &self,
         other_disks: &[DiskId],
@@ -150,8 +151,9 @@ struct DiskLocation<'a> {
 }
 
 impl DiskLocation<'_> {
-    /// Counts the stripe's shards on this location's node, rack and disk. A stripe has few shards,
-    /// so scanning them is cheaper than keeping a counter for every disk in the map.
+    /// Counts the stripe's shards on this location's node, rack and disk, in that order. A stripe
+    /// has few shards, so scanning them is cheaper than keeping a counter for every disk in the
+    /// map.
     fn count_colocated_shards(&self, used_locations: &[DiskLocation<'_>]) -> Crowding {
         let same_rack_locations = used_locations
             .iter()

@@ -4,12 +4,13 @@ use tenfour_types::Level;
 use tenfour_types::level::MANY_PLACEMENT_GROUPS_LEVEL;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// A placement group has 14 slots, each of which assigns one shard to a disk. Every disk should get
-/// at least this many slots, so that its share of the data can be adjusted in steps of one percent.
+/// Desired minimum number of slots per disk, so that a disk's share of the data can be adjusted in
+/// steps of one percent. A placement group has 14 slots, each of which assigns one shard to a disk.
 const SLOTS_PER_DISK_MIN: usize = 100;
 const GROUPS_MIN: usize = 64;
 const DEFAULT_GROUPS_MAX: usize = 8192;
-/// Maximum number of placement groups that metadata replicas of all releases accept.
+/// Maximum number of placement groups below feature level [`MANY_PLACEMENT_GROUPS_LEVEL`]. Older
+/// releases reject more.
 const LEGACY_GROUPS_MAX: usize = 16_384;
 /// Maximum number of placement groups at feature level [`MANY_PLACEMENT_GROUPS_LEVEL`] or later.
 const EXTENDED_GROUPS_MAX: usize = 131_072;
@@ -18,15 +19,15 @@ const EXTENDED_GROUPS_MAX: usize = 131_072;
 /// keeps in memory.
 const EXTENDED_GROUPS_STEP: usize = 1024;
 
-/// Returns the default number of placement groups for a new cluster. The result is a power of two
-/// from 64 to 8,192. Within that range, it gives each disk at least 100 slots.
+/// Returns the default number of placement groups for a new cluster. This is the smallest power of
+/// two that gives each disk 100 slots, clamped to the range 64 to 8,192.
 pub fn default_group_count(disk_count: usize) -> usize {
     recommended_group_count(disk_count, Level::FIRST).min(DEFAULT_GROUPS_MAX)
 }
 
-/// Like `default_group_count`, but allows up to [`group_count_max`] groups. Callers must pass the
-/// result to the metadata service explicitly. The default itself cannot be raised, because metadata
-/// replicas of all releases must compute the same value.
+/// Like `default_group_count`, but allows up to [`group_count_max`] groups. The metadata service
+/// uses the default count unless the caller sends this one in its command. The default itself
+/// cannot be raised, because metadata replicas of all releases must compute the same value.
 ///
 /// The count grows with the cluster to keep rebuilds fast. Each slot of a lost disk is rebuilt on
 /// one other disk, so fewer slots per disk mean less parallelism.

@@ -1,10 +1,11 @@
-//! Deltas between cluster maps. A delta is usually tiny compared with a map of thousands of disks.
+//! Deltas between cluster maps. A delta turns an old map into a new one, and is usually tiny
+//! compared with a map of thousands of disks.
 //!
-//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error.
+//! Invariant: [`MapDelta::apply`] returns exactly the new map, byte for byte, or an error.
 //!
-//! The epoch alone does not identify the earlier (base) map, because two different maps can have
-//! the same epoch after a metadata restore. A delta therefore includes a checksum of the later map.
-//! Applying the delta to the wrong base causes a checksum mismatch.
+//! The epoch alone does not identify the old map, because two different maps can have the same
+//! epoch after a metadata restore. A delta therefore includes a checksum of the new map. Applying
+//! the delta to the wrong map causes a checksum mismatch.
 
 use crate::hash_numbers;
 use crate::map::{ClusterMap, Disk, Node, PlacementGroup, Slot};
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, Epoch, NodeId, PlacementGroupId, ShardIndex, Wire};
 
-/// The changes from one map to a later one.
+/// The changes from an old map to a new one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MapDelta {
     from_epoch: Epoch,
@@ -22,12 +23,12 @@ pub struct MapDelta {
     nodes: BTreeMap<NodeId, Option<Node>>,
     /// Added or changed disks; `None` for removed disks.
     disks: BTreeMap<DiskId, Option<Disk>>,
-    /// Number of placement groups in the later map.
+    /// Number of placement groups in the new map.
     group_count: u32,
     /// New or changed slots, ordered by placement group and shard index. A slot assigns one shard
     /// index of a placement group to a disk.
     changed_slots: Vec<ChangedSlot>,
-    /// Checksum of the later map.
+    /// Checksum of the new map.
     checksum: u64,
 }
 
@@ -44,8 +45,8 @@ struct ChangedSlot {
 pub enum DeltaError {
     /// The delta starts at a different epoch.
     EpochMismatch,
-    /// The result does not match the later map, for example because the delta was computed from a
-    /// different base map.
+    /// The result does not match the new map, for example because the delta was computed from a
+    /// different old map.
     ChecksumMismatch,
 }
 
@@ -82,17 +83,17 @@ impl MapDelta {
         }
     }
 
-    /// Returns the epoch of the base map.
+    /// Returns the epoch of the old map.
     pub fn from_epoch(&self) -> Epoch {
         self.from_epoch
     }
 
-    /// Returns the epoch of the resulting map.
+    /// Returns the epoch of the new map.
     pub fn to_epoch(&self) -> Epoch {
         self.to_epoch
     }
 
-    /// Applies the delta to `old_map`, and returns the later map.
+    /// Applies the delta to `old_map`, and returns the new map.
     pub fn apply(&self, old_map: &ClusterMap) -> Result<ClusterMap, DeltaError> {
         Self::apply_all([self], old_map)
     }

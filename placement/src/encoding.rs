@@ -1,5 +1,5 @@
 //! Serialization of the cluster map. The map is embedded in stored metadata and in responses, so
-//! the encoding must stay compatible with every feature level.
+//! the encoding of earlier feature levels must remain valid.
 //!
 //! The *short encoding*, from feature levels 1 to 3, has four values: the epoch, the nodes, the
 //! disks and the placement groups.
@@ -13,8 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use tenfour_types::Epoch;
 
-/// The first value of the extended encoding, where the short encoding has the epoch. No cluster
-/// reaches this epoch. The value is stored on disk, so it must not change.
+/// Starts the extended encoding. It takes the place of the short encoding's epoch, and no cluster
+/// ever reaches this epoch. The value is stored on disk, so it must not change.
 const EXTENDED_FORMAT_MARKER: Epoch = Epoch(u64::MAX);
 /// Number of values in the extended encoding.
 const EXTENDED_VALUE_COUNT: usize = 6;
@@ -46,8 +46,8 @@ impl Serialize for ClusterMap {
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // postcard stores no length for a tuple, so the visitor can stop after the four values of
-        // the short encoding.
+        // Requesting six values also works for the short encoding. postcard stores no length for a
+        // tuple, so the visitor can stop after four.
         deserializer.deserialize_tuple(EXTENDED_VALUE_COUNT, ClusterMapVisitor)
     }
 }

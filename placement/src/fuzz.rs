@@ -106,7 +106,8 @@ fn stripe_with_override(map: &ClusterMap, group: PlacementGroupId) -> StripeRow 
 
 /// Checks that:
 ///
-/// - `rebalance` assigns every shard of a placement group to an eligible disk, if one exists;
+/// - `rebalance` assigns every shard of a placement group to an eligible disk (one in state `Up`),
+///   if one exists;
 /// - `reassign_lost_slots` moves shards only to eligible disks;
 /// - `next_moves` agrees with `rebalance`.
 fn check_replan(map: &ClusterMap) {

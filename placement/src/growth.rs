@@ -1,15 +1,16 @@
-//! Gradual rebalancing after changes that lose no data. A *slot* assigns one shard index of a
-//! placement group to a disk. Slots move a few at a time, so that copying their shards never floods
-//! the cluster.
+//! Gradual rebalancing after planned changes to the cluster, such as adding or draining disks. A
+//! *slot* assigns one shard index of a placement group to a disk. Slots move a few at a time, so
+//! that copying their shards never floods the cluster.
 //!
 //! Only the slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). New
 //! disks, draining disks, and changes of weight or rack are handled gradually. [`rebalance`]
 //! computes the final placement, and [`next_moves`] returns the next batch of moves towards it.
-//! Once repair has copied that batch, the caller runs `next_moves` again on the current map.
+//! Once the repair service has copied the shards of that batch, the caller runs `next_moves` again
+//! on the current map.
 //!
-//! Two kinds of change need no planning, because their destinations are already known: the
-//! replacement of a node ([`replace_node`]), and the return of a node that was taken out of the
-//! cluster ([`move_slots_back_to_node`]).
+//! Two kinds of change do not use `rebalance`, because their destinations are already known.
+//! [`replace_node`] handles the replacement of a node. [`move_slots_back_to_node`] handles the
+//! return of a node that was marked out.
 //!
 //! Invariants:
 //!
@@ -70,11 +71,12 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     )
 }
 
-/// Returns a few moves beyond the concurrency limit. They keep rebalancing going while other moves
-/// are stuck on full disks or unreadable stripes.
+/// Returns a few extra moves, to be started although `max_concurrent` slots are already moving. The
+/// extra moves keep rebalancing going while other moves are stuck on full disks or unreadable
+/// stripes.
 ///
-/// To bound the total, a disk receives extra moves only while fewer than `max_concurrent / 2 / disk
-/// count` slots are moving to it.
+/// To bound the total, each disk has a limit on incoming slots: half of `max_concurrent`, divided
+/// by the number of disks. A disk that has reached this limit receives no extra moves.
 pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     let mut incoming_slot_counts: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map
@@ -200,9 +202,9 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
 }
 
 /// Returns the placement groups after a node that was marked out comes back with its shards. Slots
-/// that were moved off the node move back, with two exceptions. A slot stays if its shards have
-/// already been rebuilt elsewhere, or if moving it would spread its group over fewer failure
-/// domains.
+/// that were moved off the node move back. However, a slot stays on its new disk if its shards have
+/// already been rebuilt there, or if moving back would spread its placement group over fewer
+/// failure domains.
 pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {

@@ -1,6 +1,6 @@
 //! The cluster map, failure domains and placement groups, as pure functions.
 //!
-//! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
+//! Start with [`ClusterMap`]. The modules `choose` and `plan` hold the main algorithms.
 //!
 //! The *placement table* has one *row* per placement group. A row has 14 *slots*. Slot *i* names
 //! the disk that stores shard *i* of each of the group's stripes. These rows are unrelated to
@@ -10,13 +10,14 @@
 //! ([`reassign_lost_slots`]), and when disks are added or removed ([`rebalance`], or step by step
 //! with [`next_moves`]). Map changes are sent as [`MapDelta`]s.
 //!
-//! For a single stripe, the crate chooses the placement group ([`ClusterMap::choose_placement_group`]) and
-//! replacements for unavailable disks ([`ClusterMap::choose_substitutes`]). It also lists the disks
-//! from which to read a shard ([`ClusterMap::shard_locations`]).
+//! For a single stripe, the crate chooses the placement group
+//! ([`ClusterMap::choose_placement_group`]) and substitutes for unavailable disks
+//! ([`ClusterMap::choose_substitutes`]). It also lists the disks from which to read a shard
+//! ([`ClusterMap::shard_locations`]).
 //!
 //! A small cluster writes *shortened* stripes, which have fewer than 10 data shards
-//! ([`ClusterMap::shape`]). A shortened stripe uses only some of its row's slots; the shards that
-//! it does not store are *omitted*.
+//! ([`ClusterMap::shape`]). The data shards that such a stripe does not store are called *omitted*,
+//! and their slots are unused.
 //!
 //! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
 //! floating point or global random number generator. Random choices take a `seed`.

@@ -21,8 +21,8 @@ pub struct ClusterMap {
     pub disks: BTreeMap<DiskId, Disk>,
     /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
-    /// The number of node losses that new stripes should survive. To reach this number, a small
-    /// cluster writes stripes with fewer than 10 data shards (shortened stripes). Always 0 below
+    /// The number of node losses that new stripes should survive. To achieve this, a small cluster
+    /// writes shortened stripes, which have fewer than 10 data shards. The field is always 0 below
     /// feature level 4, where every stripe is 10+4.
     pub target_node_tolerance: u8,
 }
@@ -49,7 +49,7 @@ pub enum NodeState {
     /// Not responding. The node gets no requests, but its disks stay in their placement groups,
     /// since it is expected to return.
     Down,
-    /// Taken out of the cluster. Its slots move to other nodes.
+    /// Taken out of the cluster. The slots on its disks move to other nodes.
     Out,
 }
 
@@ -76,12 +76,12 @@ pub enum DiskState {
     /// Being emptied. The disk still serves its shards but gets no new slots, and its slots move
     /// elsewhere a few at a time.
     Draining,
-    /// Newly added, and held back from placement: the disk has no placement group slots yet.
+    /// Newly added, and awaiting placement: the disk has no placement group slots yet.
     Held,
 }
 
 impl DiskState {
-    /// Whether the disk serves its shards. Includes draining and held disks.
+    /// Whether the disk serves its shards. This includes `Draining` and `Held` disks.
     pub fn is_in_service(self) -> bool {
         matches!(self, Self::Up | Self::Draining | Self::Held)
     }
@@ -126,8 +126,8 @@ impl ClusterMap {
         })
     }
 
-    /// Whether a disk can receive shards as a substitute for another disk: it is usable, and
-    /// neither draining nor held.
+    /// Whether a disk can receive shards as a substitute for another disk. It must be usable, and
+    /// neither `Draining` nor `Held`.
     pub fn accepts_substitute_shards(&self, disk_id: DiskId) -> bool {
         self.is_usable(disk_id)
             && self
@@ -160,8 +160,8 @@ impl ClusterMap {
     }
 
     /// Returns the disks on which a shard may be found, best first. If the stripe's metadata
-    /// (`row`) overrides the shard's location, that disk is the only result. Otherwise the result
-    /// is the slot's current disk, followed by its previous disks.
+    /// (`row`) records a substitute disk for the shard, that disk is the only result. Otherwise the
+    /// result is the slot's current disk, followed by its previous disks.
     ///
     /// Unusable disks are included, and poisoned disks come last. The result is empty for a data
     /// shard that a shortened stripe does not store.
@@ -206,9 +206,9 @@ impl ClusterMap {
     /// Returns the disk that counts as holding a slot's shards when redundancy is computed. For a
     /// moving slot, this is the most recent previous disk. Otherwise it is the current disk.
     ///
-    /// Returns `None` unless the current disk and all previous disks are usable. All of them are
-    /// needed: new shards are only on the current disk, and older shards may be on any previous
-    /// one.
+    /// Returns `None` unless the current disk and all previous disks are usable. Reading the slot
+    /// needs all of them, because new shards are only on the current disk, and older shards may be
+    /// on any previous disk.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
         let mut slot_disks = std::iter::once(&slot.disk).chain(&slot.sources);
         let holder = slot.sources.first().unwrap_or(&slot.disk);

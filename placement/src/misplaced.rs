@@ -1,8 +1,8 @@
 //! Decides which misplaced shards may stay where they are, and which should move.
 //!
-//! A placement group has one *slot* per shard index, which names that shard's *home disk*. A shard
-//! on any other disk is *misplaced*. The stripe's metadata (its row) records that other disk as an
-//! *override*. A stripe's *tolerance* is the number of node losses that it survives.
+//! A placement group has one *slot* per shard index, and the slot names that shard's *home disk*. A
+//! shard on any other disk is *misplaced*. The stripe's metadata (its row) records that other disk
+//! as an *override*. A stripe's *tolerance* is the number of node losses that it survives.
 //!
 //! A misplaced shard moves back to its home disk as soon as that disk has space. Until then, many
 //! shards of one stripe may be concentrated on a few nodes, where they can be lost together.
@@ -14,13 +14,13 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId, PlacementOverride, ShardIndex, StripeRow};
 
 impl ClusterMap {
-    /// Whether a misplaced shard should stay where it is, because the stripe would survive fewer
-    /// node losses with all its shards at home. This can happen while slots are moving to new
-    /// nodes.
+    /// Whether a misplaced shard should stay where it is instead of returning to its home disk. It
+    /// stays if all of these hold:
     ///
-    /// Two further conditions apply. The shard's current disk must still accept shards. The
-    /// stripe's tolerance at home must be lower than what placement groups will reach after
-    /// rebalancing.
+    /// - The stripe's tolerance would drop with all its shards on their home disks. This can happen
+    ///   while slots are moving to new nodes.
+    /// - That lower tolerance is also below what placement groups will reach after rebalancing.
+    /// - The shard's current disk still accepts shards.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
@@ -32,21 +32,20 @@ impl ClusterMap {
             .shards()
             .filter_map(|index| self.node_of(self.home_disk_of(row, index)?));
         let home_tolerance = node_tolerance(home_nodes, row.shape());
-        // A stripe with fewer than 10 data shards may by chance tolerate more node losses than any
-        // placement group can. Without the second comparison, its shards would never return to
-        // their home disks.
+        // A stripe with fewer than 10 data shards may by chance have a higher tolerance than any
+        // placement group can reach. The comparison with `attainable_node_tolerance` ensures that
+        // such a stripe's shards still return to their home disks.
         home_tolerance < self.redundancy(row).node_tolerance
             && home_tolerance < Some(self.attainable_node_tolerance())
     }
 
-    /// Whether completing the move of the slot at `index` now would reduce the number of node
-    /// losses that the stripe survives.
+    /// Whether the stripe's tolerance would drop if the slot at `index` completed its move now.
     ///
     /// That happens if the slot's new disk is on a node that also holds a misplaced shard. The
     /// caller should then wait until that shard is back on its home disk.
     ///
-    /// Returns false if no misplaced shard can move back, because waiting would not help. One
-    /// reason may be that `accepts_shards` rejects the shard's home disk.
+    /// Returns false if no misplaced shard can return to its home disk, because waiting would not
+    /// help. For example, a shard cannot return if `accepts_shards` is false for its home disk.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -76,8 +75,8 @@ impl ClusterMap {
                 row.shape(),
             )
         };
-        // The group's other moves may complete before or after this one, so take the worse of the
-        // two cases.
+        // The placement group's other moves may complete before or after this one, so take the
+        // worse of the two cases.
         tolerance_after_repair(&|other| other == index).min(tolerance_after_repair(&|_| true))
             < tolerance_after_repair(&|_| false)
     }
@@ -128,8 +127,8 @@ impl ClusterMap {
         }
     }
 
-    /// Whether a disk's shards must be rebuilt elsewhere. False if the disk's node is down but not
-    /// yet marked out.
+    /// Whether a disk is lost, so that its shards must be rebuilt elsewhere. A disk is not lost
+    /// while its node is only down, and not yet marked out.
     fn needs_rebuild(&self, disk: DiskId) -> bool {
         self.disks.get(&disk).is_none_or(|disk| {
             matches!(disk.state, DiskState::Poisoned | DiskState::Out)
@@ -142,7 +141,7 @@ impl ClusterMap {
 
     /// Picks the next shard to move, and its destination. Shards on lost disks come first, and may
     /// go to any disk. Otherwise the shard comes from the node that holds the most shards of this
-    /// stripe. It moves only if the destination node holds at least two fewer.
+    /// stripe. That shard moves only if the destination node holds at least two shards fewer.
     fn next_misplaced_shard_move(
         &self,
         row: &StripeRow,

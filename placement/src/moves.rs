@@ -1,5 +1,5 @@
-//! Compares two versions of the placement groups. A group has one slot per shard index, which
-//! assigns that shard to a disk.
+//! Compares two versions of the placement groups. A group has one slot per shard index, and each
+//! slot assigns its shard to a disk.
 
 use crate::map::PlacementGroup;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex};

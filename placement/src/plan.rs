@@ -2,26 +2,23 @@
 //! *row* per placement group. A row has 14 *slots*, and each slot names the disk for one shard
 //! index.
 //!
-//! The same three steps compute an initial plan and a change. In an initial plan all slots are
-//! vacant. In a change, only the slots of removed disks are vacant.
+//! An initial plan and an update use the same steps. In an initial plan all slots are vacant. In an
+//! update, only the slots of removed disks are vacant.
 //!
-//! First, *fill*: each vacant slot gets the least crowded disk. That is the disk whose node and
-//! rack hold the fewest of the row's slots. Ties go to the least loaded disk, which has the fewest
-//! slots per unit of weight. Remaining ties go to the disk with the lowest *draw*, a hash of
-//! placement group and disk.
-//!
-//! Second, *widen*: a row is *wider* the more evenly it is spread over nodes, racks and disks.
-//! Slots move until each row is as wide as possible.
-//!
-//! Third, *balance*: slots move from more loaded to less loaded disks without narrowing any row. If
-//! no single move is possible, a short chain of moves through other disks is used.
-//!
-//! Stripes with fewer than 10 data shards (*shortened* stripes) use only some slots of a row. They
-//! need a fourth step, *arrange*. It swaps disks within each row, so that the slots in use get the
-//! most widely spread disks.
+//! 1. *Fill*: each vacant slot gets the least crowded disk, which is the disk whose node and rack
+//!    hold the fewest of the row's slots. Ties go to the least loaded disk, which has the fewest
+//!    slots per unit of weight. Remaining ties go to the disk with the lowest *draw*, a hash of
+//!    placement group and disk.
+//! 2. *Widen*: slots move until each row is as wide as possible. A row is *wider* the more evenly
+//!    it is spread over nodes, racks and disks.
+//! 3. *Balance*: slots move from more loaded to less loaded disks without narrowing any row. If no
+//!    single move is possible, a short chain of moves through other disks is used.
+//! 4. *Arrange*: stripes with fewer than 10 data shards (*shortened* stripes) use only some slots
+//!    of a row. Disks are swapped within each row, so that the slots in use get the most widely
+//!    spread disks.
 //!
 //! Draws work like rendezvous hashing. They make each disk share rows with many other disks, so
-//! rebuilding a disk reads from all of those.
+//! that rebuilding one disk spreads its reads over many.
 //!
 //! A row's width takes priority over balancing the load. Movement is minimal: a slot keeps its disk
 //! unless one of these steps needs to change it.
@@ -38,8 +35,8 @@ use tenfour_types::{DiskId, Shape, ShardIndex};
 /// Once a slot has this many previous disks ([`Slot::sources`]), it no longer moves just to improve
 /// balance.
 const MOVABLE_SLOT_SOURCES_MAX: usize = 4;
-/// Loads within 1/16 of each other count as balanced. Racks of unequal size restrict which disks
-/// can exchange slots, and exact balance could then take nearly 50% more moves.
+/// Loads within 1/16 of each other count as balanced. Exact balance can take nearly 50% more moves
+/// if racks have unequal sizes, because that restricts which disks can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
 /// Maximum length of a chain of slot moves that takes load off one disk.
 const MOVE_CHAIN_LENGTH_MAX: usize = 3;
@@ -48,7 +45,7 @@ const MOVE_CHAIN_LENGTH_MAX: usize = 3;
 const BALANCE_ROUNDS_MAX: usize = 4;
 const VACANT_SLOT: u32 = u32::MAX;
 
-/// Plans the placement groups of a new cluster. Returns no groups if the map has no eligible disk.
+/// Plans the placement groups of a new cluster. Returns no groups if no disk can take slots.
 ///
 /// For any number of nodes, every group is spread as widely as possible. Within that constraint,
 /// disks get slots in proportion to their weights.
@@ -79,9 +76,10 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
 /// Returns the placement groups after disks were added, removed or reweighted. The result is as
 /// widely spread and as balanced as a new plan, with close to minimal movement.
 ///
-/// If the added or removed disk or node has N slots, at most 1.3 N slots move. About 1.5 N move if
-/// racks of unequal size force the shares of other disks to change too. A moved slot records its
-/// previous disks, which may still hold its shards ([`Slot::sources`]).
+/// If the added or removed disk or node has N slots, at most 1.3 N slots move. The exception is a
+/// cluster with racks of unequal size, where the shares of other disks may have to change too and
+/// about 1.5 N slots move. A moved slot records its previous disks, which may still hold its shards
+/// ([`Slot::sources`]).
 ///
 /// If no disk can take slots, the groups are unchanged.
 pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
@@ -118,7 +116,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
 /// the affected disks move. Those slots all move at once, to the disks that keep each group most
 /// widely spread. Rebalancing follows later, step by step ([`crate::next_moves`]).
 ///
-/// If there is no eligible disk, the groups are unchanged.
+/// If no disk can take slots, the groups are unchanged.
 pub fn reassign_lost_slots(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_in_service_disks(map);
     if !domains.disks.iter().any(|disk| disk.accepts_new_slots) {
@@ -169,8 +167,8 @@ fn groups_from_table(
 }
 
 /// Returns the slot after a move to `disk`, with the old disk added to its previous disks
-/// ([`Slot::sources`]). Lost disks stay in that list, because an empty list would mean that repair
-/// has finished.
+/// ([`Slot::sources`]). Even lost disks are kept in that list, because an empty list would mean
+/// that all the slot's shards are already on `disk`.
 pub(crate) fn slot_after_move(old_slot: &Slot, disk: DiskId, map: &ClusterMap) -> Slot {
     if old_slot.disk == disk {
         return old_slot.clone();
@@ -189,8 +187,8 @@ pub(crate) fn slot_after_move(old_slot: &Slot, disk: DiskId, map: &ClusterMap) -
 struct PlacementTable<'a> {
     domains: &'a FailureDomains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
-    /// The rows before planning. Used to recognize slots that this plan already moves, which can be
-    /// reassigned at no extra cost.
+    /// The rows before planning. They show which slots this plan already moves. Such a slot can be
+    /// reassigned again without copying any more data.
     initial_rows: Vec<[u32; TOTAL_SHARDS]>,
     may_move_for_balance: Vec<[bool; TOTAL_SHARDS]>,
     /// Number of slots per disk.
@@ -304,7 +302,7 @@ impl<'a> PlacementTable<'a> {
 
     /// Returns the slot move that widens a row the most, as the slot's shard index and its new
     /// disk. Ties go to slots that this plan already moves, then to the slot on the most loaded
-    /// disk.
+    /// disk. Returns `None` if no move widens the row.
     fn best_widening_move(
         &self,
         group_index: usize,
@@ -337,12 +335,12 @@ impl<'a> PlacementTable<'a> {
         Some((shard_index, new_disk))
     }
 
-    /// Swaps disks between the slots that a shortened stripe uses and the slots that it omits.
-    /// Continues while a swap spreads the stored shards more widely. The row keeps the same set of
-    /// disks, so its width and the disks' loads do not change.
+    /// Swaps disks between the slots of a shortened stripe's stored shards and the slots of its
+    /// omitted shards. Repeats as long as a swap spreads the stored shards more widely. The row
+    /// keeps the same set of disks, so its width and the disks' loads do not change.
     ///
-    /// Among equally good swaps, prefers slots that this plan already moves. This matters more for
-    /// the used slot than for the omitted one, because only a used slot has data to copy.
+    /// Among equally good swaps, prefers slots that this plan already moves. The stored shard's
+    /// slot counts first, because only that slot has data to copy.
     fn arrange_for_shortened_stripes(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;
@@ -506,9 +504,9 @@ impl<'a> PlacementTable<'a> {
                 row.iter().for_each(|&disk| shard_counts.add_shard(disk));
                 shard_counts.remove_shard(from_disk);
                 let crowding = shard_counts.crowding(from_disk);
-                // As an optimization, skip racks whose count of the row's shards differs from that
-                // of the rack of `from_disk`. If racks have unequal sizes, this usually excludes
-                // most disks.
+                // For speed, consider only racks that hold as many of the row's other shards as the
+                // rack of `from_disk` does. If racks have unequal sizes, this usually excludes most
+                // disks.
                 for (_, rack_disks) in unvisited_by_rack
                     .iter_mut()
                     .filter(|(rack, _)| shard_counts.shards_in_rack(*rack) == crowding.1)
@@ -537,8 +535,8 @@ impl<'a> PlacementTable<'a> {
     }
 
     /// Whether moving one slot from `from_disk` to `to_disk` improves the balance. After the move,
-    /// `to_disk` must still be less loaded than `from_disk` is now, by a margin that
-    /// `BALANCE_TOLERANCE_DIVISOR` sets.
+    /// `to_disk` must still be less loaded than `from_disk` is now, by a margin of one part in
+    /// `BALANCE_TOLERANCE_DIVISOR`.
     fn improves_balance(&self, from_disk: usize, to_disk: usize) -> bool {
         let new_slot_count = self.slot_counts[to_disk] + 1;
         self.cmp_load(
@@ -584,8 +582,8 @@ impl<'a> PlacementTable<'a> {
         assigned_disks.for_each(|disk_index| shard_counts.add_shard(*disk_index as usize));
     }
 
-    /// Removes a row's shards from `shard_counts`. This is cheaper than resetting `shard_counts`, whose size
-    /// grows with the cluster.
+    /// Removes a row's shards from `shard_counts`. This is cheaper than zeroing all its counters,
+    /// whose number grows with the cluster.
     fn remove_row_counts(&self, group_index: usize, shard_counts: &mut ShardCounts<'_>) {
         let assigned_disks = self.rows[group_index]
             .iter()
@@ -595,8 +593,8 @@ impl<'a> PlacementTable<'a> {
 }
 
 /// Returns how much a shard's crowding decreases if the shard moves from one disk to another.
-/// Crowding counts the row's other shards on a disk's node, in its rack, and on the disk itself.
-/// The result has the same three components.
+/// Crowding has three components: the number of the row's other shards on the disk's node, in its
+/// rack, and on the disk itself. The result is the decrease of each component.
 fn spread_gain(current_crowding: Crowding, candidate_crowding: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (
@@ -607,8 +605,8 @@ fn spread_gain(current_crowding: Crowding, candidate_crowding: Crowding) -> (i32
 }
 
 /// Follows `predecessors` to build the chain of slot moves from `source_disk` to `end_disk`.
-/// Returns an empty chain if two moves are in the same row. Each move was checked on its own, so
-/// together they could narrow the row.
+/// Returns an empty chain if two moves are in the same row, because they were checked separately
+/// and together could narrow the row.
 fn trace_move_chain(
     source_disk: usize,
     end_disk: usize,

@@ -3,17 +3,17 @@
 //! shards. A disk is *open* if it may get new slots.
 //!
 //! Invariant: [`DiskRanking::next`] returns either `None` or the disk that a full scan of the open
-//! disks would choose. That is the least crowded disk: the one whose node and rack hold the fewest
-//! of the row's shards. Ties go to the least loaded disk, then to the lowest *draw* (a hash of
-//! placement group and disk).
+//! disks would choose. A full scan chooses the least crowded disk, whose node and rack hold the
+//! fewest of the row's shards. Ties go to the least loaded disk, then to the disk with the lowest
+//! *draw* (a hash of placement group and disk).
 
 use crate::spread::{FailureDomains, ShardCounts};
 use crate::{hash_combine, hash_numbers};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// Approximate number of candidate disks selected per row. With this many, there is almost always a
-/// candidate in one of the least crowded racks.
+/// Approximate number of candidate disks selected per row. This is almost always enough to include
+/// a disk from one of the least crowded racks.
 const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open disks ordered by load, and the best candidates for the row that is being filled.
@@ -99,8 +99,9 @@ impl<'a> DiskRanking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// Returns the best candidate disk on a node that the row does not use yet. `shard_counts` holds the
-    /// row's current shard counts. `None` means that the caller must scan all disks.
+    /// Returns the best candidate disk on a node that the row does not use yet. `shard_counts`
+    /// counts the row's shards per disk, node and rack. `None` means that the caller must scan all
+    /// disks.
     pub(crate) fn next(&self, shard_counts: &ShardCounts<'_>) -> Option<usize> {
         let min_crowding = shard_counts.min_crowding_on_unused_nodes()?;
         let mut disk_indexes = self

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use tenfour_types::{DiskId, NodeId, Shape, ShardIndex, StripeRow};
 
-/// Number of node losses that a new stripe must survive, however many disks are full. The same
-/// minimum applies to disk losses. A cluster that is too small to provide this tolerance uses a
-/// lower minimum.
+/// Number of node losses that a new stripe must survive, even when some disks are full. The same
+/// minimum applies to disk losses. A cluster that is too small to reach this number uses a lower
+/// minimum.
 pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
@@ -102,9 +102,9 @@ pub fn tolerance_with_even_spread(node_count: usize, shape: Shape) -> usize {
     .unwrap_or(0)
 }
 
-/// Returns the minimum number of node losses that a new stripe must survive. `up_node_count` includes
-/// nodes that are full. A write is rejected if full disks would push the stripe's tolerance below
-/// this minimum.
+/// Returns the minimum number of node losses that a new stripe must survive. A write is rejected if
+/// full disks would force its stripe below this minimum. `up_node_count` includes nodes that are
+/// full.
 pub fn min_node_tolerance(up_node_count: usize, shape: Shape) -> usize {
     tolerance_with_even_spread(up_node_count, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }

@@ -34,8 +34,7 @@ pub fn widest_shape(node_count: usize, target_node_tolerance: u8) -> Shape {
 
 impl ClusterMap {
     /// Returns the widest shape of new stripes. Placement groups are laid out for this shape. A
-    /// stripe with fewer data shards uses a subset of the same disks, so it survives at least as
-    /// many losses.
+    /// narrower stripe uses a subset of the same disks, so it survives at least as many losses.
     pub fn shape(&self) -> Shape {
         widest_shape(
             self.count_member_nodes(NODES_FOR_FULL_SHAPE),
@@ -282,9 +281,9 @@ mod tests {
     }
 
     /// With 13 working nodes, each placement group puts two shards on one node. A 9+4 stripe could
-    /// instead have one shard per node, and so tolerate more node losses. That requires some shards
-    /// to be away from their assigned (home) disks. They must still return home, or repair would
-    /// never finish.
+    /// instead have one shard per node, and so tolerate more node losses. To do so, it needs some
+    /// shards that are not on their assigned (home) disks. Those misplaced shards must still return
+    /// home, or repair would never finish.
     #[test]
     fn misplaced_shards_return_home_while_a_node_has_no_working_disk() {
         let mut map = make_map(14, 1, 1);

@@ -1,11 +1,11 @@
 //! Measures how widely a placement group is spread, by counting its shards per disk, node and rack.
 //! A placement group is also called a *row*, and its disk assignment for one shard is a *slot*.
 //!
-//! The spread is most even when the sum of the squared counts is smallest. The sums for nodes,
-//! racks and disks are compared in that order.
+//! The spread is most even when the sum of the squared shard counts is smallest. There is one such
+//! sum for nodes, one for racks and one for disks, and they are compared in that order.
 //!
-//! A row is optimal if no single slot move can improve it, so only single moves need to be checked.
-//! This holds because disks, nodes and racks nest, which makes the sums M-natural-convex (Murota,
+//! Only single slot moves need to be checked: if none improves a row, the row is optimal. This
+//! holds because disks, nodes and racks nest, which makes the sums M-natural-convex (Murota,
 //! *Discrete Convex Analysis*, 2003).
 
 use crate::map::{ClusterMap, DiskState, NodeState};
@@ -39,8 +39,9 @@ pub(crate) struct IndexedDisk {
 }
 
 impl FailureDomains {
-    /// Returns the failure domains of the disks that are eligible for slots. Excludes nodes that
-    /// are marked out. Includes nodes that are down, since they are expected to return.
+    /// Returns the failure domains of the disks that may get new slots. Excludes nodes that are
+    /// marked out (removed from the cluster). Includes nodes that are down, since they are expected
+    /// to return.
     pub(crate) fn for_eligible_disks(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.disks.get(&id).is_some_and(|disk| {
@@ -53,9 +54,8 @@ impl FailureDomains {
         })
     }
 
-    /// Like `for_eligible_disks`, but also includes draining disks, and new disks that are still
-    /// held back from placement (`Held`). Their existing slots are counted, but they get no new
-    /// ones.
+    /// Like `for_eligible_disks`, but also includes `Draining` and `Held` disks. Their existing
+    /// slots are counted, but they get no new ones.
     pub(crate) fn for_in_service_disks(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.disks.get(&id).is_some_and(|disk| {
@@ -116,7 +116,7 @@ impl FailureDomains {
         }
     }
 
-    /// Returns each rack's index and its disks, in order.
+    /// Returns each rack's index and the indexes of its disks, in ascending order.
     pub(crate) fn disks_by_rack(&self) -> Vec<(usize, Vec<usize>)> {
         let mut racks: Vec<_> = (0..self.open_nodes_per_rack.len())
             .map(|rack_index| (rack_index, Vec::new()))
@@ -193,7 +193,7 @@ impl<'a> ShardCounts<'a> {
         )
     }
 
-    /// Returns the number of shards in a rack.
+    /// Returns the number of the row's shards in a rack.
     pub(crate) fn shards_in_rack(&self, rack_index: usize) -> u16 {
         self.per_rack[rack_index]
     }
@@ -205,8 +205,10 @@ impl<'a> ShardCounts<'a> {
     }
 
     /// Like `min_crowding`, but considers only nodes that hold no shard of the row. Returns `None`
-    /// if every node with an open disk already holds a shard. For speed, this scans racks instead
-    /// of nodes, and usually stops early because a row uses few racks.
+    /// if every node with an open disk already holds a shard.
+    ///
+    /// For speed, this scans racks instead of nodes. It stops at the first rack without shards,
+    /// which usually comes early because a row uses few racks.
     pub(crate) fn min_crowding_on_unused_nodes(&self) -> Option<Crowding> {
         let mut min_rack_shards = None;
         for (&rack_shards, _) in self
@@ -226,9 +228,9 @@ impl<'a> ShardCounts<'a> {
 
     /// Returns the lowest crowding and the open disks that have it, or `None` if no disk is open.
     ///
-    /// For speed, finds the least crowded nodes first, and then compares only their disks. A map
-    /// has about ten times as many disks as nodes, and the disks of one node share the same node
-    /// and rack counts.
+    /// For speed, finds the least crowded nodes first, and then compares only their disks. This is
+    /// valid because all disks of a node have the same node and rack counts. It saves time because
+    /// a map has about ten times as many disks as nodes.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
         let open_nodes = self
             .domains

@@ -11,7 +11,7 @@ use tenfour_types::{DiskId, NodeId, PlacementOverride, Shape, StripeRow};
 pub struct Tolerance {
     /// Number of nodes that can be lost, each with all of its disks.
     pub node_losses: usize,
-    /// Number of disks that can be lost. Never less than `nodes`.
+    /// Number of disks that can be lost. Never less than `node_losses`.
     pub disk_losses: usize,
 }
 
@@ -75,9 +75,8 @@ impl Tolerance {
         self.min_with(other) == other
     }
 
-    /// For a cluster whose normal tolerance is `self`, returns the minimum tolerance that a new
-    /// stripe must have when some disks are full. A write that cannot reach this minimum is
-    /// rejected.
+    /// Returns the minimum tolerance that a new stripe must have when some disks are full. `self`
+    /// is the cluster's normal tolerance. A write that cannot reach the minimum is rejected.
     pub fn required_when_full(self) -> Self {
         self.min_with(Self {
             node_losses: MIN_TOLERANCE_WHEN_FULL,
@@ -99,8 +98,8 @@ impl Tolerance {
             .unwrap_or(TOTAL_SHARDS)
     }
 
-    /// Whether a stripe can be placed on nodes with these disk counts without exceeding the shard
-    /// limits per node and per disk.
+    /// Whether a stripe can achieve this tolerance on nodes with these disk counts. All its shards
+    /// must fit within `max_shards_per_node` and `max_shards_per_disk`.
     pub fn fits(self, disks_per_node: &[usize], shape: Shape) -> bool {
         let node_capacity = |disk_count: &usize| {
             (disk_count * self.max_shards_per_disk()).min(self.max_shards_per_node())

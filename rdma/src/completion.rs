@@ -14,17 +14,18 @@ use tokio::sync::oneshot;
 /// a READ's data has arrived, or a SEND's message is in the peer's receive queue. This does not
 /// imply durability.
 ///
-/// With the shared-memory (`shm`) transport, the peer wakes this process for a completion only if a
-/// task is awaiting it.
+/// With the shared-memory (`shm`) transport, the peer wakes this process only if a task is awaiting
+/// the completion.
 ///
 /// A caller need not await the completion, for example if the peer's next message reports the
-/// outcome. It may drop the completion at any time. The operation's buffers are then released
-/// within one second. They are released earlier if the connection handles another event, or if a
-/// task is waiting for memory from the buffer pool.
+/// outcome. If the completion is dropped, the operation's buffers are released within one second.
+/// They are released earlier if the connection handles another event, or if a task is waiting for
+/// memory from the buffer pool.
 pub struct Completion<T> {
     result_rx: oneshot::Receiver<Result<T, OperationError>>,
-    /// Tells the connection, on the first pending poll, that a task is waiting for this operation.
-    /// `None` once the connection has been notified or the operation has completed.
+    /// Used once, to tell the connection that a task is waiting for this operation. That happens on
+    /// the first poll that returns `Pending`. `None` afterwards, and once the operation has
+    /// completed.
     waiter_notifier: Option<WaiterNotifier>,
 }
 

@@ -20,8 +20,9 @@ pub const GRANT_TTL_UNLIMITED: Duration = Duration::MAX;
 /// Maximum number of outstanding operations per connection. At this limit, posting another
 /// operation waits until one completes.
 pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
-/// Maximum number of received messages and immediate values that can be queued for `recv` on one
-/// connection. If the queue is full, the sender gets a receiver-not-ready (RNR) error.
+/// Maximum number of entries that can be queued for `recv` on one connection. An entry is a
+/// message, or the immediate value of a WRITE. If the queue is full, the sender gets a
+/// receiver-not-ready (RNR) error.
 pub(crate) const RECEIVE_QUEUE_ENTRIES_MAX: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
@@ -37,8 +38,8 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// The providers to enable. The list must not be empty. Each connection uses the provider that
-    /// its endpoint's address names. All connections share one memory pool.
+    /// The providers to enable. The list must not be empty. An endpoint's address says which
+    /// provider a connection to it uses. All connections share one memory pool.
     pub providers: Vec<Provider>,
     /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
@@ -110,14 +111,14 @@ pub struct Tunables {
     /// are both busy and each has its own core. If they share a core, every exchange between them
     /// is delayed by this duration.
     pub spin: Duration,
-    /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
-    /// process-wide setting, initially [`TRAFFIC_CLASS_DEFAULT`].
+    /// The traffic class of `verbs` packets: six bits of DSCP and two of ECN. Defaults to the
+    /// process-wide setting, which is initially [`TRAFFIC_CLASS_DEFAULT`].
     pub traffic_class: u8,
-    /// The InfiniBand service level of `verbs` queue pairs that are connected without the RDMA
-    /// connection manager. Defaults to the process-wide setting, which is initially 0.
+    /// The InfiniBand service level for S3 over RDMA. Defaults to the process-wide setting, which
+    /// is initially 0.
     ///
-    /// S3 over RDMA uses such queue pairs, and exchanges their parameters in HTTP headers. Other
-    /// connections get their service level from the subnet manager.
+    /// S3 over RDMA connects its queue pairs through HTTP headers, without the RDMA connection
+    /// manager. Other `verbs` connections get their service level from the subnet manager.
     pub service_level: u8,
 }
 
@@ -169,8 +170,8 @@ impl Default for Tunables {
 /// Options for an outgoing connection.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
-    /// Sent to the peer before it decides whether to accept. At most [`PRIVATE_DATA_BYTES_MAX`]
-    /// bytes.
+    /// Application-defined data, which the peer sees before it decides whether to accept. At most
+    /// [`PRIVATE_DATA_BYTES_MAX`] bytes.
     pub private_data: Vec<u8>,
     /// Timeout for establishing the connection. It is multiplied by the process-wide timeout
     /// factor, [`tenfour_types::TimeScale`].

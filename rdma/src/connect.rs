@@ -1,6 +1,6 @@
-//! Outgoing connections. A peer advertises one or more endpoints, each of which is a transport and
-//! an address. This module chooses among those endpoints, and tries each IP address of an
-//! endpoint's host name.
+//! Outgoing connections. A peer advertises one or more endpoints, each of which is a provider
+//! (transport) and an address. This module chooses among those endpoints, and tries each IP address
+//! of an endpoint's host name.
 
 use crate::config::{ConnectOptions, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 impl Domain {
     /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
-    /// them. The transports keep the order in which the peer listed them. Within one transport, the
+    /// them. The providers keep the order in which the peer listed them. Within one provider, the
     /// endpoints with the best network route from this host come first.
     ///
     /// `start_index` rotates the order of equally good endpoints. Callers vary it to spread their

@@ -3,8 +3,9 @@
 //! `shm` for shared memory, or `tcp`. The provider's implementation of a connection is called a
 //! `Link`.
 //!
-//! A connection belongs to a domain, which owns a pool of registered memory. *Adopted* memory is
-//! memory outside the pool that the application owns, and has made available to the domain.
+//! A connection belongs to a domain, which owns a pool of registered memory. The application can
+//! also let the domain use its own memory, which is then called *adopted*. A `Buffer` is writable
+//! memory, and a `Frozen` is a shared, immutable view of a buffer.
 //!
 //! A *grant* permits the peer to access one range of local memory until the grant's TTL expires.
 
@@ -288,9 +289,9 @@ impl Connection {
             .await
     }
 
-    /// Posts a WRITE followed by a SEND. The two operations share one doorbell (one notification of
-    /// the device or the peer) and one completion. The WRITE's data is in the peer's memory before
-    /// the peer receives the message.
+    /// Posts a WRITE followed by a SEND. The RDMA device or the peer is notified only once, and
+    /// both operations share one completion. The WRITE's data is in the peer's memory before the
+    /// peer receives the message.
     pub async fn post_write_then_send(
         &self,
         source: Frozen,
@@ -375,8 +376,8 @@ impl Connection {
     /// Returns a value that is unique to this encrypted connection and known only to its two ends.
     /// Returns `None` on a plaintext connection.
     ///
-    /// An authentication proof that includes this value cannot be relayed by a man in the middle,
-    /// even one who has the cluster's shared key.
+    /// Include this value in an authentication proof to prevent a man in the middle from relaying
+    /// the proof. This works even if the attacker has the cluster's shared key.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
         self.queue_pair().encryption_state.get()?.channel_binding
     }
@@ -395,8 +396,8 @@ impl Connection {
             .is_some_and(|encryption_state| encryption_state.prefers_encryption)
     }
 
-    /// Returns the file descriptor that tells the peer that this process is alive. When the process
-    /// exits, the kernel closes the descriptor, and the peer notices.
+    /// Returns the file descriptor by which the peer detects that this process is alive. When the
+    /// process exits, the kernel closes the descriptor, and the peer notices.
     ///
     /// A forked child inherits the descriptor. A killed parent therefore appears alive until the
     /// child closes its copy.

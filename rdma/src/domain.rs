@@ -33,8 +33,8 @@ pub struct Domain {
 }
 
 struct DomainState {
-    /// The RDMA devices with which the pool is registered. They must be dropped before the pool, so
-    /// this field is declared before `local_context`, which owns the pool.
+    /// The RDMA devices with which the pool is registered. They must be dropped before the pool.
+    /// This field is therefore declared before `local_context`, which owns the pool.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::DeviceSet>>,
     local_context: LocalEnd,
@@ -44,7 +44,6 @@ struct DomainState {
 #[derive(Default)]
 struct LinkRegistry {
     links: Vec<WeakLink>,
-    /// Number of connections being established.
     reserved_count: usize,
     is_watchdog_running: bool,
 }
@@ -221,8 +220,8 @@ impl Drop for ConnectionReservation {
     }
 }
 
-/// Owns a `Link` on behalf of all clones of a `Connection` and its pending `Completion`s. Dropping
-/// this value closes the connection.
+/// Owns a `Link`, and closes it on drop. It is shared by all clones of a `Connection` and by their
+/// pending `Completion`s.
 pub(crate) struct OpenLink {
     pub(crate) link: Link,
     /// Keeps the domain and its watchdog alive.

@@ -164,9 +164,9 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint to advertise to peers, after a listener for `self` was bound to
-    /// `bound_endpoint`. If `self` has a host name, the result is that name with the bound port.
-    /// Otherwise it is `bound_endpoint`.
+    /// Returns the endpoint to advertise to peers. `self` is the configured endpoint, and
+    /// `bound_endpoint` is where the listener was actually bound. If `self` has a host name, the
+    /// result is that name with the bound port. Otherwise it is `bound_endpoint`.
     pub(crate) fn advertised_after_bind(&self, bound_endpoint: Self) -> Self {
         match (self, bound_endpoint) {
             (Self::TcpHost(name), Self::Tcp(address)) => {

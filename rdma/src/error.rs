@@ -20,9 +20,10 @@ pub enum OperationError {
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
     /// The local memory belongs to another domain or cannot be used on this connection, or the
-    /// destination is too short. This is usually detected before the operation is posted. With
-    /// `verbs`, the device can also report it for a posted operation, which may then have been
-    /// partly executed; the connection is then in its error state.
+    /// destination is too short. This is usually detected before the operation is posted.
+    ///
+    /// With `verbs`, the device can also report this error after the operation was posted. The
+    /// operation may then have been partly executed, and the connection is in its error state.
     #[error("local protection error: the buffer is too short or belongs to another fabric domain")]
     LocalProtection,
     /// An earlier operation failed, or the connection was closed. This operation may or may not
@@ -53,7 +54,7 @@ impl OperationError {
         )
     }
 
-    /// Returns the number that represents this error on the wire, which is never zero.
+    /// Returns the number that represents this error on the wire. The number is never zero.
     pub(crate) fn code(self) -> u32 {
         match self {
             Self::RemoteAccess => 10,

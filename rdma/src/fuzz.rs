@@ -23,7 +23,8 @@ use std::task::{Context, Poll, Waker};
 mod message;
 
 /// Checks that `verbs` message headers and greetings re-encode to the bytes that they were decoded
-/// from. A greeting is the private data that is sent when connecting.
+/// from. A greeting is the payload that each end passes to the RDMA connection manager when
+/// connecting.
 pub fn message(bytes: &[u8]) -> bool {
     let is_valid_header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
         assert_eq!(
@@ -52,8 +53,8 @@ pub fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that descriptors re-encode to the bytes that they were decoded from. A descriptor is an
-/// operation in the shared-memory ring.
+/// Checks that descriptors re-encode to the bytes that they were decoded from. A descriptor encodes
+/// one operation in the ring buffer of the shared-memory transport.
 ///
 /// Also checks that the descriptor's size in the ring is a multiple of 8 bytes, and too small to
 /// overflow a ring position.
@@ -374,8 +375,7 @@ mod tests {
 
     #[test]
     fn opening_messages_parse_but_never_authenticate() {
-        // Builds the handshake's first message, with a fixed nonce. `hello` is the message's
-        // variable-length payload.
+        // Builds the handshake's first message, with a fixed nonce.
         let encode_first_message = |hello_payload: &[u8], trailing_bytes: &[u8]| {
             let hello_length = u16::try_from(hello_payload.len()).unwrap().to_le_bytes();
             [

@@ -50,10 +50,10 @@ const FIRST_MESSAGE_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 ///
 /// The flag is compatible with the two tenfour releases that predate it:
 ///
-/// - The release at commit be64bb09 never sets this bit, because its nonce is an X25519 public key.
-///   It ignores the bit in a peer's nonce (RFC 7748, section 5).
-/// - The release at commit d270f17 may set the bit by chance, because its nonce is random. That is
-///   harmless, since it never encrypts.
+/// - The release at commit be64bb09 uses an X25519 public key as its nonce, so it never sets this
+///   bit. It also ignores the bit in a peer's nonce (RFC 7748, section 5).
+/// - The release at commit d270f17 uses a random nonce, so it may set the bit by chance. That is
+///   harmless, since that release never encrypts.
 const SUPPORTS_TLS_FLAG: u8 = 0x80;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
@@ -135,8 +135,8 @@ impl Session {
     }
 
     /// Exchanges keys over `stream`, and returns the cipher for sending (`Sealer`) and the cipher
-    /// for receiving (`Opener`). Both ends must have agreed to encrypt everything that follows, and
-    /// must call this at the same point of the stream.
+    /// for receiving (`Opener`). Both ends must have agreed to encrypt everything that follows.
+    /// They must call this at the same point of the stream.
     pub async fn encrypt<S>(self, stream: &mut S) -> Result<(Sealer, Opener), HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -193,8 +193,9 @@ impl Session {
         })
     }
 
-    /// Runs TLS if the peer's authenticated nonce has the TLS flag, and the legacy exchange
-    /// otherwise. A TLS failure never falls back to the legacy exchange.
+    /// Runs a TLS handshake if the peer's nonce has `SUPPORTS_TLS_FLAG`, and the legacy key
+    /// exchange otherwise. The nonce is authenticated, so an attacker cannot clear the flag. A TLS
+    /// failure never falls back to the legacy exchange.
     async fn exchange_keys<S>(self, stream: &mut S) -> Result<KeyExchangeResult, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -566,9 +567,9 @@ mod tests {
     }
 
     /// External clients connect to a gateway with a well-known key, so a man in the middle can
-    /// complete a handshake with each end. But the two resulting connections have different channel
-    /// bindings, which are values derived from each connection's keys. The client's login includes
-    /// its channel binding, so the gateway detects the mismatch and rejects the login.
+    /// complete a handshake with each end. However, each connection has its own channel binding, a
+    /// value derived from that connection's keys. The client's login includes its channel binding,
+    /// so the gateway detects the mismatch and rejects the login.
     #[tokio::test]
     async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);

@@ -89,8 +89,8 @@ impl Link {
     /// peer to access a range of local memory. The returned function takes the range's address and
     /// length, and the access right.
     ///
-    /// `adopted_memory` is the externally owned memory that the grant covers, or `None` if the
-    /// grant covers the registered memory pool.
+    /// `adopted_memory` is `None` if the range is in the registered memory pool. Otherwise it is
+    /// the application-owned (adopted) memory that contains the range.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::needless_pass_by_value)
@@ -106,8 +106,8 @@ impl Link {
         }
     }
 
-    /// Registers externally owned memory with the RDMA device, before an operation uses it. Does
-    /// nothing on `shm` and `tcp`.
+    /// Registers adopted memory with the RDMA device, before an operation uses it. Does nothing on
+    /// `shm` and `tcp`.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::unnecessary_wraps)

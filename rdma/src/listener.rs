@@ -45,8 +45,8 @@ impl Domain {
     /// cases, a failed endpoint is only logged and skipped:
     ///
     /// - The endpoint is optional.
-    /// - This host does not have the endpoint's IP address (a network port may be down), and
-    ///   another endpoint of the same provider (transport) works.
+    /// - This host does not have the endpoint's IP address, but another endpoint of the same
+    ///   provider (transport) works. This happens if a network port is down.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],
@@ -220,9 +220,8 @@ impl UnauthenticatedStream {
 }
 
 impl UnauthenticatedStream {
-    /// Waits for the peer's first byte. Returns true if the peer disconnects without sending any,
-    /// as the health checks of load balancers and supervisors do. Always false for transports other
-    /// than TCP.
+    /// Waits for the peer's first byte. Returns true if the peer disconnects without sending any
+    /// data, as TCP health checks do. Always false for other transports.
     async fn is_port_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -377,7 +376,6 @@ enum AuthenticatedStream {
 }
 
 impl AuthenticatedStream {
-    /// Sends the peer a rejection.
     async fn reject(
         self,
         local_end: &LocalEnd,
@@ -495,7 +493,6 @@ impl IncomingConnection {
         accept_future.await.map_err(|_| ConnectError::Timeout)?
     }
 
-    /// Rejects the connection.
     pub async fn reject(self) {
         let reject_future = self
             .stream

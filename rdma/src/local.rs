@@ -1,6 +1,6 @@
 //! The configuration and memory pool that all connections of a `Domain` share at their local end.
-//! Also has the connection setup helpers for all providers (the `shm`, `tcp` and `verbs`
-//! transports).
+//! This module also has the helpers with which the providers (`shm`, `tcp` and `verbs`) set up a
+//! connection.
 
 use crate::config::DomainConfig;
 use crate::engine::QueuePair;
@@ -77,7 +77,7 @@ impl LocalEnd {
         }
     }
 
-    /// Returns whether this end wants to encrypt individual payloads. This applies to `shm` and
+    /// Returns this end's preference for encrypting individual payloads. This applies to `shm` and
     /// `verbs`, whose peers access memory directly. A `tcp` connection encrypts its whole stream
     /// instead.
     pub(crate) fn payload_encryption_offer(&self) -> EncryptionOffer {

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 /// The distance that the kernel reports from a NUMA node to itself.
 const LOCAL_DISTANCE: u32 = 10;
-/// Upper bound for plausible CPU and node numbers.
+/// Exclusive upper bound for CPU and NUMA node ids. Larger ids are treated as invalid.
 const CPU_OR_NODE_ID_MAX: usize = 1 << 16;
 
 #[derive(Debug)]
@@ -78,8 +78,8 @@ impl NumaTopology {
         }
     }
 
-    /// Returns the shortest NUMA distance from any of the process's CPUs to a device's node, or
-    /// `LOCAL_DISTANCE` if that node is unknown.
+    /// Returns the shortest NUMA distance from any of the process's CPUs to the NUMA node of an
+    /// RDMA device. Returns `LOCAL_DISTANCE` if that node is unknown.
     pub(crate) fn distance_to(&self, device_node_id: Option<usize>) -> u32 {
         let distance_from = |node: &NumaNode| {
             node.distances_by_node

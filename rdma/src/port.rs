@@ -1,8 +1,8 @@
 //! The ports of a host's RDMA devices, read from `/sys/class/infiniband` (see the kernel's
 //! Documentation/ABI/stable/sysfs-class-infiniband).
 //!
-//! Paths are relative to a root directory that tests can replace. This module needs neither
-//! libibverbs nor the `verbs` feature.
+//! Tests can substitute another root directory for `/`. This module needs neither libibverbs nor
+//! the `verbs` feature.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +11,7 @@ use std::path::Path;
 /// A port's RDMA protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PortKind {
-    /// InfiniBand, which needs a subnet manager. Its GIDs contain no IP addresses.
+    /// InfiniBand, which needs a subnet manager. Its port addresses (GIDs) contain no IP addresses.
     InfiniBand,
     /// RDMA over Ethernet.
     Roce,
@@ -33,7 +33,7 @@ pub struct RdmaPort {
     pub numa_node: Option<usize>,
     /// The port's network interface, such as `eth1`.
     pub interface: Option<String>,
-    /// The port's GIDs and their types: `RoCE v2` or `IB/RoCE v1`.
+    /// The port's GIDs (RDMA addresses), each with its type: `RoCE v2` or `IB/RoCE v1`.
     pub gids: Vec<(Ipv6Addr, String)>,
 }
 
@@ -116,7 +116,7 @@ impl RdmaPort {
         format!("sys/class/infiniband/{}/device/{name}", self.device)
     }
 
-    /// Returns the port's name for messages.
+    /// Returns a name that identifies the port in log and error messages.
     pub fn name(&self) -> String {
         match &self.interface {
             Some(interface) => format!("{} ({interface})", self.device),

@@ -2,11 +2,10 @@
 //! other hosts.
 //!
 //! If a peer has several addresses, successive connections use them round-robin, to spread traffic
-//! over all rails. The kernel's routing table determines which port leads to an address. Routes are
-//! tried in this order:
+//! over all rails. The kernel's routing table determines which local port leads to each address.
+//! Routes are tried in this order:
 //!
-//! 1. Routes through active RDMA ports. Ports with a shorter NUMA distance to this process's CPUs
-//!    come first.
+//! 1. Routes through active RDMA ports, nearest to this process's CPUs (by NUMA distance) first.
 //! 2. Routes through interfaces without RDMA.
 //! 3. Routes through RDMA ports that are down.
 
@@ -23,7 +22,7 @@ use std::time::{Duration, Instant};
 /// How long the list of ports is cached. Building it reads hundreds of small sysfs files, and a
 /// process may connect to many peers at once.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// UDP port used for route lookups; nothing is sent to it.
+/// Destination port of the UDP socket that is connected to look up a route. Nothing is sent to it.
 const ROUTE_LOOKUP_PORT: u16 = 9;
 
 /// A snapshot of the host's rails.
@@ -43,7 +42,7 @@ struct Rail {
     numa_distance: u32,
 }
 
-/// The route that a connection would take, ordered from best to worst.
+/// The route that a connection would take. The variants are ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Route {
     /// Through an active RDMA port. The value is the port's NUMA distance from this process's CPUs.
@@ -160,10 +159,11 @@ impl Rails {
     }
 }
 
-/// Returns a peer's endpoints in the order in which to try them. Adjacent endpoints of the same
-/// provider (transport) are alternative routes to the peer, and are sorted with the best route
-/// first. Equally good endpoints are rotated by `start_index`, so that a caller can use them
-/// round-robin.
+/// Returns a peer's endpoints in the order in which to try them.
+///
+/// Adjacent endpoints that use the same provider (transport) are alternative routes to the peer.
+/// They are sorted with the best route first. Equally good endpoints are rotated by `start_index`,
+/// so that a caller can use them round-robin.
 pub(crate) fn order_endpoints_for_connect(
     endpoints: Vec<Endpoint>,
     start_index: usize,
@@ -240,8 +240,9 @@ mod tests {
     use super::*;
     use crate::port::{TWO_NIC_SYSFS, mock_sysfs};
 
-    /// Returns three mock RDMA ports. Those on 10.0.1.0/24 and 10.0.2.0/24 are active, and the one
-    /// on 10.0.3.0/24 is down. The subnet 10.0.9.0/24 is on an interface without RDMA.
+    /// Returns mock rails for three RDMA ports. The ports on 10.0.1.0/24 and 10.0.2.0/24 are
+    /// active, and the one on 10.0.3.0/24 is down. The subnet 10.0.9.0/24 is on an interface
+    /// without RDMA.
     fn mock_rails(allowed_cpus: &[usize]) -> Rails {
         let root_dir = mock_sysfs(TWO_NIC_SYSFS);
         let numa_topology = NumaTopology::read(root_dir.path(), |cpu| allowed_cpus.contains(&cpu));

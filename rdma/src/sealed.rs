@@ -10,9 +10,9 @@ use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
-/// Returns the number of send queue entries that a chain needs once it is encrypted. A write notice
-/// is normally added to the chain's next SEND. If the chain ends with a WRITE, its notice needs an
-/// extra SEND.
+/// Returns the number of send queue entries that a chain needs once it is encrypted. The result has
+/// one extra entry if the chain ends with a WRITE. That WRITE's notice needs its own SEND, whereas
+/// other notices are normally added to the chain's next SEND.
 pub(crate) fn encrypted_queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
@@ -97,9 +97,9 @@ fn push_notice_message(
     }
 }
 
-/// Decrypts a received message, and records its write notice, if any. Returns `Ok(None)` if the
-/// message carries only a write notice, and so has nothing for the application. Fails if the
-/// message is not authentic or is out of order.
+/// Decrypts a received message. If the message carries a write notice, records the notice on the
+/// memory grant that the WRITE targeted. Returns `Ok(None)` if the notice is all that the message
+/// carries. Fails if the message is not authentic or is out of order.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     cipher: &PayloadCipher,

@@ -1,6 +1,6 @@
-//! Selects the provider, that is, the transport between processes (`verbs`, `shm` or `tcp`). The
-//! `fabric` setting either names a provider, or is `auto`, which selects the best one that both
-//! ends support.
+//! Selects the *provider*, which is the transport between processes: `verbs`, `shm` or `tcp`. The
+//! `fabric` setting either names a provider or is `auto`. With `auto`, the best provider that both
+//! ends support is used.
 //!
 //! Invariant: if the setting names a provider, only that provider is used. A [`Fabric`] never
 //! silently falls back to another provider.
@@ -48,7 +48,7 @@ pub enum FabricConfigError {
          auto), an absolute socket PATH, shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
     )]
     Malformed(String),
-    /// A listen endpoint belongs to a different provider than the configured one.
+    /// A listen address names a provider other than the one in the `fabric` setting.
     #[error("fabric = {fabric} conflicts with the listen address {endpoint}; remove one of them")]
     ProviderMismatch {
         /// The configured provider.
@@ -83,8 +83,8 @@ impl From<Endpoint> for ListenEndpoint {
     }
 }
 
-/// Returns the distinct providers of these endpoints in order, and a second list of those that are
-/// optional. A provider is optional if it has no required endpoint.
+/// Returns two lists: all distinct providers of these endpoints, in order, and the optional
+/// providers among them. A provider is optional if none of its endpoints is required.
 pub fn all_and_optional_providers(endpoints: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
     for provider in endpoints

@@ -56,9 +56,9 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Checks the peer's response (`self`) against `local_offer`, this end's encryption preference.
+    /// Checks the peer's response (`self`) against `local_offer`, this end's encryption offer.
     /// Returns whether the connection is encrypted. Fails if the peer rejected the connection, or
-    /// if its choice conflicts with `local_offer`.
+    /// if the peer's encryption choice conflicts with `local_offer`.
     pub(crate) fn check_response(
         &self,
         local_offer: EncryptionOffer,
@@ -114,8 +114,8 @@ impl Setup {
         Some(bytes)
     }
 
-    /// Decodes a message whose sender has `sender_role`. Returns `None` if the message is malformed or
-    /// fails authentication.
+    /// Verifies a message's MAC and decodes the message. Returns `None` if the message is
+    /// malformed, or was not authenticated with `session_key` and `sender_role`.
     pub(crate) fn decode(
         bytes: &[u8; SETUP_BYTES],
         session_key: &ClusterKey,

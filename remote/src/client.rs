@@ -1,5 +1,5 @@
-//! A streaming S3 client for another S3 store (a remote). It signs requests and applies a timeout
-//! to every wait. It does not retry, which is left to callers.
+//! A streaming S3 client for another S3 store (a remote). It signs requests, and applies timeouts
+//! to connecting, sending and receiving. Retries are left to the caller.
 
 mod listing;
 mod object;
@@ -54,8 +54,8 @@ pub enum RemoteError {
     /// The connection failed or timed out. The request may have taken effect.
     #[error("the remote is unreachable: {0}")]
     Unreachable(String),
-    /// The remote returned an error status. `code` is the S3 error code. It is empty if the
-    /// response has no body, as for HEAD.
+    /// The remote returned an error status. `code` is the S3 error code, or empty if the response
+    /// has no body (as for HEAD).
     #[error("the remote responded with {status} {code}: {message}")]
     ErrorResponse {
         status: u16,
@@ -221,8 +221,8 @@ impl Request<'_> {
         self
     }
 
-    /// Sets a streamed body of exactly `size` bytes. The signature does not cover it. If the stream
-    /// fails, the connection is closed, so the remote stores nothing.
+    /// Sets a streamed body of exactly `size` bytes. The signature does not cover the body. If the
+    /// stream fails, the connection is closed, so the remote stores nothing.
     pub fn streaming_body<E: Into<BoxError>>(
         mut self,
         size: u64,

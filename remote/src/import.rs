@@ -1,8 +1,9 @@
 //! Imports a bucket from another S3 store (the source) while clients already use the local bucket.
 //!
-//! The `job` module copies all keys in the background. Until the import ends, the `read` and `list`
-//! modules query the source for versions that have not been copied yet. Before a client changes a
-//! key, the `write` module copies the versions that the change depends on.
+//! - `job.rs` copies all keys in the background.
+//! - `read.rs` and `list.rs` query the source for versions that have not been copied yet.
+//! - `write.rs` runs before a client changes a key, and copies the versions that the change depends
+//!   on.
 //!
 //! Invariants:
 //!
@@ -48,13 +49,13 @@ use thiserror::Error;
 use tokio::sync::{Semaphore, watch};
 
 /// Maximum number of concurrent on-demand pulls per gateway. A pull copies the missing versions of
-/// one key. It is on demand if a client request is waiting for it.
+/// one key. An on-demand pull is one that a client request is waiting for.
 const ON_DEMAND_PULLS_MAX: usize = 64;
 /// Maximum number of concurrent early pulls per gateway. An early pull starts when a client reads a
-/// large object that the job has not copied yet. It runs in the background.
+/// large object that the background job has not copied yet. The client does not wait for it.
 const EARLY_PULLS_MAX: usize = 4;
 
-/// The settings of an import. They are stored as JSON in the bucket's settings document named
+/// The settings of an import. They are stored as JSON in the bucket's settings, under the name
 /// [`IMPORT_DOCUMENT`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ImportSettings {
@@ -66,7 +67,7 @@ pub struct ImportSettings {
     pub bucket: String,
     /// Whether the source has ever had versioning enabled.
     pub is_versioned: bool,
-    /// Whether the source's ETags are known not to be MD5s.
+    /// Whether the source's ETags are known not to be MD5 hashes of the data.
     pub has_opaque_etags: bool,
     /// Rate limit of the background job.
     pub bytes_per_second: Option<u64>,
@@ -79,8 +80,8 @@ impl ImportSettings {
         Self::from_document(config, bucket_id, IMPORT_DOCUMENT)
     }
 
-    /// Returns the settings of a cancelled import, if the bucket still keeps that import's
-    /// tombstones.
+    /// Returns the settings of the bucket's cancelled import. They are available only as long as
+    /// the bucket keeps that import's tombstones.
     pub fn for_cancelled_import(config: &Config, bucket_id: BucketId) -> Option<Self> {
         Self::from_document(config, bucket_id, TOMBSTONES_DOCUMENT)
             .filter(|_| Self::for_bucket(config, bucket_id).is_none())
@@ -97,7 +98,7 @@ impl ImportSettings {
         .ok()
     }
 
-    /// Returns `REMOTE/BUCKET`.
+    /// Returns the source's name for display, in the form `REMOTE/BUCKET`.
     pub fn source_label(&self) -> String {
         format!("{}/{}", self.remote, self.bucket)
     }
@@ -136,7 +137,8 @@ impl From<ImportError> for AccessError {
     }
 }
 
-/// Identifies a running copy operation, so that concurrent pulls copy each version only once.
+/// Identifies a copy of one version that is in progress. Concurrent pulls use it to avoid copying
+/// the same version twice.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CopyId {
     bucket_id: BucketId,
@@ -150,7 +152,7 @@ struct CopyId {
 /// State shared by all imports on one gateway.
 pub struct SharedImportState {
     remote_clients: RemoteClientCache,
-    /// The versions being copied. Each channel closes when its copy ends.
+    /// The versions being copied. Each channel closes when that version's copy finishes or fails.
     copies_in_progress: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
     on_demand_pull_permits: Arc<Semaphore>,
     early_pull_permits: Arc<Semaphore>,
@@ -223,12 +225,12 @@ impl Import {
         Ok(state.keys.first().copied().unwrap_or_default())
     }
 
-    /// Returns what the local bucket holds for each key, and whether there are deletions under each
-    /// prefix.
+    /// Returns what the local bucket holds for each key, and whether any key under each prefix has
+    /// a tombstone or a noncurrent version.
     ///
     /// The bucket's metadata is spread over several Raft groups (metadata groups). A key is queried
     /// in the group that owns it, and a prefix in all groups. Each query has at most
-    /// `LIST_KEYS_MAX` entries.
+    /// `LIST_KEYS_MAX` keys or prefixes.
     async fn query_import_state(
         &self,
         keys: &[ObjectKey],
@@ -242,8 +244,8 @@ impl Import {
                 .or_default()
                 .push(key_position);
         }
-        // Each entry is (group, query, positions of the query's keys in `keys`, position of its
-        // first prefix in `prefixes`).
+        // Each entry is (group id, query, positions of the query's keys in `keys`, position of the
+        // query's first prefix in `prefixes`).
         let mut queries = Vec::new();
         for (group_id, group_key_positions) in &key_positions_by_group {
             for batch_key_positions in group_key_positions.chunks(LIST_KEYS_MAX) {

@@ -1,8 +1,8 @@
 //! Stores remotes, which are the external S3 endpoints that operators have configured. Each remote
 //! is a JSON document in the cluster configuration.
 //!
-//! Each remote's secret key is encrypted with its own data key. That data key is wrapped in the
-//! same way as the data key of an SSE-S3 object.
+//! Each remote's secret access key is encrypted with its own data key. That data key is in turn
+//! encrypted (wrapped), in the same way as the data key of an SSE-S3 object.
 
 use crate::client::{Endpoint, RemoteClient, RemoteError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -24,8 +24,8 @@ const DOCUMENT_PREFIX: &str = "remote/";
 const NAME_BYTES_MAX: usize = 63;
 /// Maximum number of attempts to commit a change that conflicts with concurrent changes.
 const COMMIT_ATTEMPTS_MAX: usize = 10;
-/// The bucket settings that link a bucket to a remote. Each is a JSON object whose `remote` field
-/// holds the remote's name.
+/// Names of the bucket settings that link a bucket to a remote. Each such setting is a JSON object
+/// whose `remote` field holds the remote's name.
 const SETTINGS_WITH_REMOTE: [&str; 2] = [IMPORT_DOCUMENT, "replication"];
 
 /// A configured remote.
@@ -140,8 +140,8 @@ impl Remote {
     }
 }
 
-/// Caches one client, with its connection pool, for each remote in use. The map's key is the
-/// remote's name. Its value holds the remote's JSON document and the client built from it.
+/// Caches one client, with its connection pool, for each remote in use. Maps the remote's name to
+/// its JSON document and the client built from that document.
 #[derive(Default)]
 pub struct RemoteClientCache(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
 

@@ -4,9 +4,11 @@
 //! for each replicated bucket, with one task for each version to send.
 //!
 //! Each metadata group is assigned to one gateway. That gateway runs one `QueueWorker` for each
-//! bucket that has work in the group. A task leaves the queue only after the destination has
-//! confirmed the version, so a gateway may be killed at any point. The `transfer` module explains
-//! why sending a version again creates no duplicate.
+//! bucket that has work in the group.
+//!
+//! A task leaves the queue only after the destination has confirmed the version, so a gateway may
+//! be killed at any point. The version is then sent again, which creates no duplicate (see
+//! `transfer.rs`).
 
 mod adoption;
 mod attributes;
@@ -37,8 +39,8 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Interval between polls of the queues. While no bucket is replicated, the queues are not polled,
-/// and only `run_queue_cleanup` runs.
+/// Interval between polls of the queues. While no bucket is replicated, only `run_queue_cleanup`
+/// reads the queues.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the assignment of metadata groups to gateways is cached.
 const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
@@ -108,8 +110,9 @@ async fn run_queue_workers(shared_state: &Arc<SharedReplicationState>) {
     }
 }
 
-/// Returns the buckets that have work, with their backlogs. A bucket has work if it has a pending
-/// task, or if the scan that queues its existing versions has not finished.
+/// Returns the buckets that have work in this metadata group, each with a summary of its queue (its
+/// backlog). A bucket has work if it has a pending task, or if its existing versions are still
+/// being added to the queue.
 async fn buckets_with_work(
     metadata: &Metadata,
     config: &Config,

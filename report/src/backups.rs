@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{BackupCatalog, ClusterQuery, ClusterResponse};
 
-/// Returns the cluster's metadata backups, or an empty list if the query fails. The query is
-/// expected to fail during an upgrade from a release that did not support backups.
+/// Returns the catalog of the cluster's metadata backups, or an empty catalog if the query fails.
+/// The query is expected to fail during an upgrade from a release that did not support backups.
 pub async fn fetch_catalog_or_empty(metadata: &Metadata) -> BackupCatalog {
     match metadata.cluster_query(ClusterQuery::Backups).await {
         Ok(ClusterResponse::Backups(backups)) => backups,

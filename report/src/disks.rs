@@ -6,11 +6,11 @@ use tenfour_placement::{DiskState, NodeState};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId, Scaled};
 
-/// A disk on which one operation has been running for this long counts as out of service.
+/// A disk counts as out of service once a single operation on it has been running for this long.
 const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Combines the nodes' disk reports with the cluster map. Afterwards, each disk's `healthy` flag is
-/// true only if the disk is in service.
+/// Corrects the nodes' disk reports with the cluster map and the disk metrics. In the result, a
+/// disk's `healthy` flag is true only if the disk is in service.
 ///
 /// A failed disk stays in the result even after its shards have been rebuilt elsewhere. It
 /// disappears when it is replaced, or removed from its node's configuration.
@@ -87,8 +87,8 @@ pub fn reconcile_disk_health(mut status: ClusterStatus) -> ClusterStatus {
     status
 }
 
-/// Returns one line for each disk that is out of service. Skips the disks of nodes in the state
-/// `Out`, because each such node is reported as a whole.
+/// Returns one line for each disk that is out of service. Skips the disks of nodes that are marked
+/// `Out`, because `tenfour status` reports such a node as a whole.
 pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
     let describe_node_disks = |(node_id, disks): (&NodeId, &Vec<DiskStatus>)| {
         let offline_reports = status
@@ -111,7 +111,8 @@ pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
     status.disks.iter().flat_map(describe_node_disks).collect()
 }
 
-/// Describes one offline disk. Nodes that run an older release report no reason.
+/// Describes one offline disk. Gives only the disk and node ids if `offline_reports` lacks the
+/// disk, as it does for nodes that run an older release.
 fn describe_offline_disk(
     node_id: NodeId,
     disk_id: DiskId,

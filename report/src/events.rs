@@ -9,8 +9,7 @@ use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 
 /// Returns each notification target's backlog, summed over the metadata groups that respond.
-/// Returns an empty map if the cluster has not yet been upgraded to a feature level with event
-/// notifications.
+/// Returns an empty map if the cluster's feature level is too low for event notifications.
 pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklog> {
     let backlogs_query = IndexQuery::Events {
         notification_target: String::new(),

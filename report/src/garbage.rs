@@ -4,8 +4,8 @@ use crate::gateways::{GatewayLease, gateway_leases};
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
-/// Sums the garbage collection progress of all nodes. The exception is `rounds`, the number of
-/// completed passes, for which the minimum is taken.
+/// Sums the garbage collection progress of all nodes. `rounds`, the number of completed collection
+/// passes, is not summed: it is the minimum over all nodes.
 fn total_progress(status: &ClusterStatus) -> GcProgress {
     let mut total = GcProgress {
         rounds: u64::MAX,
@@ -60,9 +60,9 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns the reasons why the space of recently deleted objects cannot be reclaimed yet:
+/// Returns what currently blocks reclaiming the space of deleted objects, as a pair:
 /// - whether reclamation is waiting for the next metadata backup;
-/// - the names of unresponsive gateways, whose leases still protect the data.
+/// - the names of the unresponsive gateways, whose leases keep deleted data from being collected.
 fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
     let silent_leases = gateway_leases(status).filter(GatewayLease::is_silent);
     (

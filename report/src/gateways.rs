@@ -10,8 +10,8 @@ use tenfour_types::{LeaseId, Scaled};
 /// heartbeat every ten seconds.
 const SILENCE_THRESHOLD: Duration = Duration::from_secs(45);
 
-/// A gateway's lease. While the lease exists, data that the gateway may still use is not garbage
-/// collected.
+/// A gateway's lease, which is its registration with the metadata service. While the lease exists,
+/// garbage collection keeps any data that the gateway may still use.
 pub struct GatewayLease<'a> {
     pub id: LeaseId,
     pub gateway_name: &'a str,

@@ -1,8 +1,8 @@
-//! Derives health from the cluster map: which nodes and disks are in service, and how many more can
-//! be lost.
+//! Derives health from the cluster map: which nodes and disks are in service, and how many more
+//! failures the cluster can tolerate.
 //!
 //! A placement group assigns each shard of its stripes to a disk. A stripe's *shape* is its number
-//! of data shards. A wider shape has more of them.
+//! of data shards. A wider shape has more data shards.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tenfour_placement::{
 use tenfour_types::{DiskId, NodeId, Shape};
 
 /// Returns a copy of the cluster map in which all unhealthy disks are marked as lost (`Poisoned`).
-/// The real map marks a disk as lost only once the loss is certain.
+/// The original map marks a disk as lost only once the loss is certain.
 pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
     for disk in status.disks.values().flatten().filter(|disk| !disk.healthy) {
@@ -40,7 +40,8 @@ fn disks_with_shards(map: &ClusterMap, node_id: NodeId) -> impl Iterator<Item = 
 /// heartbeats yet.
 ///
 /// If `requires_disk_report` is set, a node that has not reported its disks is also silent. Do not
-/// set it at the cluster's lowest feature level, where nodes never report their disks.
+/// set it while the cluster is at the first feature level, because nodes do not report their disks
+/// at that level.
 pub fn find_silent_nodes(
     status: &ClusterStatus,
     max_heartbeat_age: Duration,

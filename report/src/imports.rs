@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_types::BucketName;
 
-/// An unfinished import that has saved no checkpoint for this long is reported as interrupted. This
-/// is longer than another gateway needs to take over an import from a dead gateway.
+/// An unfinished import is reported as interrupted if it has not saved its progress for this long.
+/// If the gateway that runs the import dies, another gateway takes over in less time than this.
 const INTERRUPTED_AFTER_MS: u64 = 90_000;
 
 #[derive(Clone, Debug)]
@@ -147,8 +147,8 @@ impl ImportStatus {
     }
 
     /// Estimates the remaining time from the bytes copied per second. If that rate is zero, uses
-    /// the versions copied per second. Returns `None` unless the source has been fully counted and
-    /// the import is copying.
+    /// the versions copied per second. Returns `None` unless the counting scan has finished and the
+    /// import is copying.
     pub fn seconds_left(&self) -> Option<u64> {
         let ImportProgress {
             count_scan,
@@ -170,7 +170,7 @@ impl ImportStatus {
             .filter(|_| count_scan.is_done && self.state_label() == "copying")
     }
 
-    /// Returns the percentage of bytes copied, or `None` until the source has been fully counted.
+    /// Returns the percentage of bytes copied, or `None` until the counting scan has finished.
     pub fn percent_done(&self) -> Option<u64> {
         let ImportProgress {
             count_scan,

@@ -1,8 +1,8 @@
-//! Reports the cluster's status as data and as text. It is used by `tenfour status`, the Prometheus
-//! exporter and the gateway's web console. The crate also implements operator actions on nodes,
-//! with their safety checks.
+//! Reports the cluster's status as data and as text, for `tenfour status`, the Prometheus exporter
+//! and the gateway's web console. The crate also implements operator actions on nodes, with their
+//! safety checks.
 //!
-//! Start reading at [`model`], which collects the health data that all of these tools display.
+//! Start reading at [`model`], which collects the health data that all three tools display.
 //! [`verdict`] assigns a severity to that data. [`overview`] adds the rest of the cluster's status,
 //! and [`node_actions`] implements the operator actions.
 

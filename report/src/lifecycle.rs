@@ -1,5 +1,5 @@
-//! Reports the progress of the daily scans that apply S3 lifecycle rules, and how much they have
-//! removed. Each metadata Raft group is scanned separately.
+//! Reports the progress of the daily scans that apply S3 lifecycle rules, and how many object
+//! versions and uploads they have removed. Each metadata Raft group is scanned separately.
 
 use futures::future::join_all;
 use serde_json::{Value, json};

@@ -42,7 +42,7 @@ impl MetadataGroupHealth {
             .saturating_sub(self.voter_count / 2 + 1)
     }
 
-    /// Returns the leader's process name, or `NONE`.
+    /// Returns the leader's process name, such as `meta-3`, or `NONE` if the group has no leader.
     pub fn leader_text(&self) -> String {
         self.leader_id
             .map_or("NONE".to_owned(), |leader_id| format!("meta-{leader_id}"))

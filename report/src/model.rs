@@ -1,9 +1,9 @@
 //! The cluster health model. `tenfour status`, the web console and the Prometheus exporter all
 //! render the same [`ClusterHealth`].
 //!
-//! The model treats something as healthy only if that is confirmed. A node without a recent
-//! heartbeat counts as down even before the failure detector marks it down. A metadata Raft group
-//! counts as available only after it has served a linearizable read.
+//! The model treats a component as healthy only if there is evidence for it. A node without a
+//! recent heartbeat counts as down even before the failure detector marks it down. A metadata Raft
+//! group counts as available only after it has served a linearizable read.
 
 use crate::health::{effective_map, find_silent_nodes};
 use crate::imports::{self, ImportStatus};
@@ -24,18 +24,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
 
-/// Time limits for collecting a [`ClusterHealth`].
+/// Time limits for [`ClusterHealth::collect`].
 #[derive(Clone, Copy, Debug)]
 pub struct HealthTimeLimits {
-    /// Maximum age of a heartbeat that still counts as recent, measured at the start of the
-    /// collection. A node is *silent* (probably down) if it has no recent heartbeat and sends none
-    /// during the collection.
+    /// A heartbeat counts as recent if it arrived at most this long before `collect` was called, or
+    /// at any time since. A node without a recent heartbeat is *silent* (probably down).
     pub max_heartbeat_age: Duration,
     /// How long to wait for a recent heartbeat from every node, and for a response from every
     /// metadata group.
     pub response_timeout: Duration,
     /// Time limit for scanning the stripes that have misplaced shards. A shard is misplaced if it
-    /// is not on its assigned disk. Such stripes can lower the cluster's fault tolerance.
+    /// is not on its assigned disk, which can lower its stripe's fault tolerance.
     pub misplaced_scan_timeout: Duration,
     /// Time limit for scanning all stripes. That scan runs only while placement groups are
     /// degraded. If it times out, the count of degraded stripes is only a lower bound.
@@ -63,8 +62,8 @@ impl HealthTimeLimits {
         }
     }
 
-    /// Limits for periodic polling. Heartbeats from shortly before the collection count as recent,
-    /// so a healthy cluster is reported without waiting for new ones.
+    /// Limits for periodic polling. Heartbeats from shortly before the poll count as recent, so a
+    /// healthy cluster is reported without waiting for new ones.
     pub fn for_polling() -> Self {
         Self {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
@@ -89,8 +88,8 @@ pub struct ClusterHealth {
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripe_redundancy: StripeRedundancy,
-    /// The stripe shapes in use. A shape is a stripe's number of data shards, and a wider shape has
-    /// more of them.
+    /// The stripe shapes in use. A shape is a stripe's number of data shards. A wider shape has
+    /// more data shards.
     pub shapes: ShapesInUse,
     /// How many more node or disk failures the cluster can tolerate. `None` if some objects cannot
     /// be read, or if there are no placement groups.
@@ -209,7 +208,7 @@ impl ClusterHealth {
     }
 
     /// Sets the shapes, and recomputes the tolerance for the widest one. Call this before
-    /// [`Self::with_stripe_redundancy`].
+    /// [`Self::with_stripe_redundancy`], because it overwrites the tolerance.
     pub fn with_shapes(self, shapes: ShapesInUse) -> Self {
         Self {
             tolerance: self.effective_map.current_tolerance(shapes.widest),
@@ -261,8 +260,8 @@ impl ClusterHealth {
     }
 }
 
-/// Waits until every node has a recent heartbeat or the timeout expires. Returns the status, and
-/// the nodes that have no recent heartbeat.
+/// Waits until every node has a recent heartbeat, or until `limits.response_timeout` expires.
+/// Returns the cluster status and the ids of the silent nodes.
 async fn wait_for_heartbeats(
     metadata: &Metadata,
     limits: HealthTimeLimits,

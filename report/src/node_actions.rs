@@ -4,7 +4,7 @@
 //! cluster then moves the data in the background.
 //!
 //! An action is rejected if it would reduce redundancy, overfill nodes or lose objects. The
-//! operator can confirm such an action with an override flag.
+//! operator can force such an action with an [`OverrideFlag`].
 //!
 //! Data moves in units of *slots*. A placement group has one slot per shard index, and each slot is
 //! assigned to a disk.
@@ -22,8 +22,8 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId};
 use thiserror::Error;
 
-/// An action is rejected if it would fill the receiving nodes beyond this percentage of their
-/// capacity.
+/// An action is rejected if the nodes that receive the moved data would end up fuller than this
+/// percentage of their capacity.
 const FILL_PERCENT_MAX: u64 = 90;
 
 /// The flag that an operator must pass to confirm a risky action.
@@ -130,9 +130,9 @@ pub async fn drain_node(
         .values_mut()
         .filter(|disk| disk.node == node);
     node_disks.for_each(|disk| disk.state = DiskState::Draining);
-    // Check the fault tolerance of the stripes with the most data shards (the widest shape). New
-    // stripes may get fewer data shards after the drain, but stored stripes do not change until
-    // they are rewritten.
+    // Check the fault tolerance for the widest shape in use, that is, for the stored stripes with
+    // the most data shards. New stripes may get fewer data shards after the drain, but stored
+    // stripes keep their shape until they are rewritten.
     let widest_shape = ShapesInUse::fetch(metadata, &map).await.widest;
     let (current_tolerance, tolerance_after_drain) = (
         planned_node_tolerance(&map, widest_shape),
@@ -310,8 +310,8 @@ pub async fn close_to_writes(
     Ok(disk_ids)
 }
 
-/// Fails if these disks hold misplaced shards. A shard is misplaced if it was written to a
-/// substitute disk because the node of its assigned disk was briefly down.
+/// Fails if any of `disk_ids` holds misplaced shards. A shard is misplaced if it was written to a
+/// substitute disk while its assigned disk was unreachable.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node_id: NodeId,
@@ -388,8 +388,8 @@ pub fn node_disk_ids(map: &ClusterMap, node_id: NodeId) -> Vec<DiskId> {
         .collect()
 }
 
-/// Returns the number of placement group slots that must move to another disk but have not started
-/// moving yet.
+/// Returns the number of placement group slots that are queued to move to another disk, but have
+/// not started moving.
 pub fn pending_slot_move_count(map: &ClusterMap) -> usize {
     next_moves(map, 0).unstarted_count
 }
@@ -411,8 +411,8 @@ fn total_slot_count(map: &ClusterMap) -> usize {
     map.groups.len() * TOTAL_SHARDS
 }
 
-/// Returns the usable capacity, in bytes, of the disks that accept shards. A disk's weight is its
-/// size in GiB.
+/// Returns the usable capacity, in bytes, of the disks that accept shards. It is computed from the
+/// disks' weights, which are their sizes in GiB.
 fn usable_capacity_bytes(map: &ClusterMap) -> u64 {
     let mut bytes_per_node: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (_, disk) in map

@@ -21,12 +21,12 @@ use tenfour_metadata_client::api::{BackupCatalog, LevelStatus};
 use tenfour_placement::{Disk, DiskState, Node};
 use tenfour_types::{DiskId, NodeId};
 
-/// How much time to spend scanning the stripe metadata for degraded stripes.
+/// How much time to spend scanning the metadata for degraded stripes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
-    /// Scans with the limits of [`HealthTimeLimits::for_exact_counts`].
+    /// Waits for exact stripe counts ([`HealthTimeLimits::for_exact_counts`]).
     Thorough,
-    /// Scans with the limits of [`HealthTimeLimits::for_polling`].
+    /// Scans only briefly, so the counts may be lower bounds ([`HealthTimeLimits::for_polling`]).
     Quick,
 }
 
@@ -75,8 +75,9 @@ impl Overview {
             {
                 RemainingMoves::fetch(metadata, &status.map).await?
             } else {
-                // Estimate from the disks' usage instead of scanning the stripes. That usage
-                // includes uncollected garbage, which is acceptable here.
+                // Estimate the stored bytes from the disks' used space instead of scanning the
+                // stripes. The used space includes uncollected garbage, which is acceptable for an
+                // estimate.
                 let stored_bytes = status
                     .disks
                     .values()
@@ -164,8 +165,8 @@ impl Overview {
         })
     }
 
-    /// Returns a disk as JSON. Fields that the storage node reports are null until its first
-    /// heartbeat.
+    /// Returns a disk as JSON. The fields that come from the storage node are null until that
+    /// node's first heartbeat.
     fn disk_json(&self, disk_id: DiskId, disk: &Disk) -> Value {
         let disk_status = self
             .health

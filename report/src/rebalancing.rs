@@ -20,7 +20,7 @@ use tenfour_types::limits::TOTAL_SHARDS;
 pub struct RemainingMoves {
     /// Slots whose shards are being moved.
     pub moving_slot_count: usize,
-    /// Slots that have not started moving.
+    /// Slots that are queued to move, but have not started moving.
     pub waiting_slot_count: usize,
     /// Estimate of the bytes left to move, based on the average slot size. It tends to be too high,
     /// because a partly moved slot counts in full.
@@ -109,8 +109,8 @@ impl RemainingMoves {
     }
 }
 
-/// Returns the configured rate limit and the measured rate, or defaults if the cluster's feature
-/// level does not support them.
+/// Returns the configured rate limit and the measured rate. Returns defaults if the cluster's
+/// feature level is too low for this query.
 pub async fn fetch_rates(metadata: &Metadata) -> Result<RebalanceStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),

@@ -71,8 +71,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .collect();
     let activity_text = match total.shards_left {
         0 if down_node_names.is_empty() => "nothing to do".to_owned(),
-        // A node that is down keeps its place in its placement groups, so its shards are not
-        // rebuilt until it is marked out.
+        // The disks of a down node stay assigned to their placement groups, so their shards are not
+        // rebuilt until the node is marked out.
         0 => format!(
             "waiting for {} to return or be marked out",
             down_node_names.join(", ")

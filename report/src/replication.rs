@@ -1,4 +1,7 @@
 //! Reports the lag of S3 bucket replication to remote destinations, for each replicated bucket.
+//!
+//! Each metadata group keeps a *backlog* for the bucket, with the object versions that are not
+//! replicated yet. The backlogs of all groups make up the bucket's replication queue.
 
 use crate::ReportError;
 use crate::units::{ByteSize, format_elapsed, now_ms};
@@ -10,7 +13,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskTotals};
 use tenfour_types::BucketId;
 
-/// `tenfour status` warns when a change has been waiting for replication for longer than this. The
+/// `tenfour status` warns when an object version has waited longer than this to be replicated. The
 /// Prometheus alert `TenfourReplicationBehind` uses the same threshold.
 const LAG_WARNING_SECONDS: u64 = 900;
 
@@ -19,7 +22,7 @@ const LAG_WARNING_SECONDS: u64 = 900;
 pub struct BucketReplicationStatus {
     pub pending: TaskTotals,
     pub failed: TaskTotals,
-    /// Age of the oldest pending change; 0 if there is none.
+    /// Age of the oldest pending object version; 0 if there is none.
     pub oldest_pending_seconds: u64,
     /// Whether a scan is still adding the bucket's existing object versions to the queue. If so,
     /// `pending` is incomplete.
@@ -91,8 +94,8 @@ impl BucketReplicationStatus {
         let mut total = Self {
             oldest_pending_seconds: now_ms.saturating_sub(oldest_pending_ms.unwrap_or(now_ms))
                 / 1000,
-            // A scan creates the bucket's backlog in its first step. A metadata group that has no
-            // backlog has therefore not started scanning.
+            // When a metadata group starts scanning the bucket, it first creates the bucket's
+            // backlog. A group without a backlog has therefore not started its scan.
             is_scanning: group_backlogs.len() < group_count,
             ..Self::default()
         };

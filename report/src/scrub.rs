@@ -4,7 +4,8 @@
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 
-/// Combines the scrub progress of all nodes.
+/// Combines the scrub progress of all nodes. The counters are summed. `oldest_cycle_age_seconds` is
+/// the maximum over all nodes, or `None` if any node has a disk that was never fully scrubbed.
 pub fn total_progress(status: &ClusterStatus) -> ScrubProgress {
     let mut total = ScrubProgress {
         completed_request: u64::MAX,

@@ -1,7 +1,7 @@
 //! Reports the *shape* of new stripes, and how many stored stripes have a wider shape. A shape is
 //! an erasure code layout, such as 10+4. A wider shape has more data shards, and survives fewer
-//! node losses. Gateways rewrite the wider stripes in the shape of new stripes, which is called
-//! restriping.
+//! node losses. Gateways *restripe* the wider stripes: they rewrite them in the shape that new
+//! stripes get.
 
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;

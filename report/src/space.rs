@@ -1,8 +1,8 @@
 //! Disk space usage, and how much of the free space is usable.
 //!
-//! Every node reports its disks' usage to the metadata service. A stripe needs space on many nodes.
-//! Once most disks are full, the free space that remains on a few large disks is therefore
-//! unusable.
+//! Every node reports its disks' usage to the metadata service. Not all free space is usable,
+//! because each stripe needs space on many nodes. Once most disks are full, the space left on a few
+//! large disks cannot hold new stripes.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
@@ -42,7 +42,8 @@ impl<'a> SpaceUsage<'a> {
         Self::sum_included_disks(status, |reporting_node_id, _| reporting_node_id == node_id)
     }
 
-    /// Sums the disks that `is_included` selects, from the nodes' latest reports.
+    /// Sums the usage of the healthy disks that `is_included` selects, as their nodes last reported
+    /// it.
     fn sum_included_disks(
         status: &'a ClusterStatus,
         is_included: impl Fn(NodeId, DiskId) -> bool,

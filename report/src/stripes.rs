@@ -14,14 +14,14 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query. This is the maximum that one response may hold. A full response is at most about
-/// 1.5 MB, well within the message limit of 4 MiB.
+/// Rows per query, which is the most that one response may hold. A full response is at most about
+/// 1.5 MB, well within the 4 MiB limit on RPC messages.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// Time after which `fetch_stored_bytes` stops scanning and returns a partial sum.
 const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
-/// the parent and the child group. Such rows are merged by adding their `live_bytes`.
+/// Returns all stripes in id order. After a metadata group has been split in two, a stripe may have
+/// a row in both groups. Such rows are merged by adding their `live_bytes`.
 pub async fn fetch_all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
@@ -225,9 +225,10 @@ impl StripeRedundancy {
         }
     }
 
-    /// Scans the stripes that `build_query` selects, in the given metadata groups. Sets
-    /// `has_scanned_all_misplaced` in the result if the pass completes. After an error or a
-    /// timeout, that flag is false and the counts are partial.
+    /// Scans the stripes that `build_query` selects, in the given metadata groups.
+    ///
+    /// In the result, `has_scanned_all_misplaced` says whether the pass completed. After an error
+    /// or a timeout, it is false and the counts are partial.
     async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,

@@ -135,7 +135,7 @@ impl Default for Period {
     }
 }
 
-/// The units used to format a `Period`, with their length in milliseconds, largest first. Keep
+/// The units used to format a `Period`, largest first, each with its length in milliseconds. Keep
 /// these spellings, because older releases must be able to parse the output.
 const PERIOD_UNITS: [(&str, u64); 4] = [
     ("days", 86_400_000),

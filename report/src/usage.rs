@@ -17,9 +17,9 @@ pub struct BucketUsageReport {
     pub quota: Quota,
 }
 
-/// Returns the usage of all buckets, sorted by name. If `name_filter` is given, returns only that
-/// bucket. Returns `None` until the metadata service has finished its initial count of existing
-/// objects.
+/// Returns the usage of all buckets, sorted by name. If `name_filter` is given, returns only the
+/// bucket with that name. Returns `None` until the metadata service has finished its initial count
+/// of existing objects.
 pub async fn fetch_reports(
     metadata: &Metadata,
     config: &Arc<Config>,
@@ -32,7 +32,8 @@ pub async fn fetch_reports(
     fetch_for_buckets(metadata, config, buckets.collect()).await
 }
 
-/// Like `fetch_reports`, for up to `limit` buckets whose names sort after `start_after`.
+/// Like `fetch_reports`, but returns only the first `limit` buckets whose names sort after
+/// `start_after`.
 pub async fn fetch_page(
     metadata: &Metadata,
     config: &Config,

@@ -27,8 +27,8 @@ pub enum Severity {
     Ok = 0,
     /// Needs attention within days.
     Warning = 1,
-    /// Needs attention now. Data is unreadable, requests are failing, or one more failure would
-    /// cause either.
+    /// Needs attention now: data is unreadable or requests are failing, or the next failure would
+    /// have one of these effects.
     Critical = 2,
 }
 
@@ -52,7 +52,7 @@ pub struct Verdict {
     pub worst_severity: Severity,
     /// The text of the worst finding.
     pub summary: String,
-    /// The texts of the findings other than `summary`, worst first.
+    /// The texts of all other findings, worst first.
     pub other_findings: Vec<String>,
     /// One line for each disk, node, gateway, notification target or replicated bucket that needs
     /// attention.
@@ -396,9 +396,9 @@ fn check_stripe_redundancy(health: &ClusterHealth) -> Option<Finding> {
              than reported.";
         return Some((Severity::Warning, text.to_owned()));
     }
-    // Report `shards_left` only while all stripes and placement groups are healthy. The count then
-    // covers only missing or damaged shards. At other times it also includes intact shards that are
-    // being moved to another disk.
+    // Report `shards_left` only while all stripes and placement groups are healthy. Only then does
+    // it count nothing but missing or damaged shards. At other times it also counts intact shards
+    // that are being moved to another disk.
     let is_no_shard_moving = health.stripe_redundancy.degraded_count == 0
         && health.effective_map.healthy_group_count() == health.effective_map.groups.len();
     let shards_left = repair::total_progress(&health.status).shards_left;

@@ -28,20 +28,21 @@ pub enum Bug {
     FollowerRead,
     /// The metadata service applies a retried command a second time.
     NoCommandDeduplication,
-    /// The metadata service accepts a commit that was made with a stale cluster map epoch.
+    /// The metadata service commits a stripe without checking whether its shards were placed with
+    /// an outdated cluster map.
     NoEpochCheck,
     /// A buffer is reused while a node still has RDMA write access to it.
     BufferReuse,
     /// Garbage collection treats a stripe as abandoned if it is not committed within half a second.
     GcByTimeout,
-    /// Garbage collection deletes a shard from its assigned disk because the stripe's metadata
-    /// still points to a substitute disk.
+    /// Garbage collection deletes a shard from its assigned disk while repair is moving the shard
+    /// back there from a substitute disk.
     ///
-    /// This races with repair. Repair verifies the shard on the assigned disk, and then removes the
-    /// pointer to the substitute. If the shard is deleted in between, it is lost.
+    /// Repair first verifies the shard on the assigned disk, and then removes the substitute disk
+    /// from the stripe's metadata. If the shard is deleted between these steps, it is lost.
     VerifiedCopyNotPinned,
-    /// An object's size is subtracted twice from its stripe's live bytes, so the stripe is freed
-    /// while other objects still use it.
+    /// Deleting an object subtracts its size twice from its stripe's count of live bytes. The
+    /// stripe is then freed while other objects still use it.
     LiveBytesSubtractedTwice,
     /// An object version is deleted although Object Lock protects it.
     NoObjectLock,
@@ -57,30 +58,30 @@ pub enum Bug {
     StalePolicy,
     /// Decryption ignores the authentication tag.
     AuthTagIgnored,
-    /// An encrypted chunk of an object (a package) omits the stripe id from its authenticated data.
+    /// Encryption does not authenticate the stripe id of a package. A package is the unit of
+    /// encryption, like a TLS record.
     StripeNotAuthenticated,
-    /// An encrypted chunk omits its index within the stripe from its authenticated data.
+    /// Encryption does not authenticate a package's index within the stripe.
     PackageNumberNotAuthenticated,
-    /// An encrypted chunk omits the last-chunk flag from its authenticated data.
+    /// Encryption does not authenticate the flag that marks the last package.
     LastPackageFlagNotAuthenticated,
     /// A metadata replica stays in service after the core task of one of its Raft groups has died.
     DeadRaftCoreIgnored,
-    /// A reader treats a lost data shard as all zeros. That is correct only for shards that were
-    /// never written, in a stripe with fewer than 10 data shards.
+    /// A reader treats a lost data shard as all zeros. Zeros are correct only for the shards that a
+    /// shortened stripe (fewer than 10 data shards) does not store.
     LostShardIsZero,
     /// The response to a batched lookup omits the keys that do not exist. Each later key is then
     /// paired with the wrong object.
     BatchOmitsMissingKeys,
-    /// The gateway reuses the buffer of an object that it has loaded into memory, while clients
-    /// still read that buffer with one-sided RDMA READs.
+    /// A gateway reuses the buffer of an in-memory copy of an object while clients still read it
+    /// with one-sided RDMA READs.
     LoadedCopyReused,
     /// An object handle stays open after its user has lost permission to read the object.
     HandleOutlivesPermission,
-    /// A node skips the CRC check when it sends data directly to a client, bypassing the gateway (a
-    /// direct read).
+    /// A node skips the CRC check in a direct read, where it sends data straight to the client.
     DirectReadUnverified,
-    /// In a direct read, a client gives up on a node and requests the data from another process.
-    /// The client does not first revoke that node's write access to the buffer.
+    /// In a direct read, a client requests a slow node's data from another process without first
+    /// revoking that node's write access to the buffer.
     DirectGrantNotRevoked,
 }
 

@@ -26,7 +26,7 @@ pub enum DecodeError {
 pub trait Wire: Serialize + DeserializeOwned {
     /// Name of the type in error messages.
     const NAME: &'static str;
-    /// The format version that is written. Readers accept it and all earlier ones.
+    /// The format version that this build writes. It can read this version and all earlier ones.
     const VERSION: u8 = 1;
 
     /// Encodes the value.

@@ -13,8 +13,9 @@ use crate::{NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Time within which a node may start writing a chunk to a client's dynamically connected (DC) RDMA
-/// target. Measured from when the node tells the gateway that the chunk is ready.
+/// How long a node may still start an RDMA write after it has told the gateway that the chunk is
+/// ready. Applies to clients that use the dynamically connected (DC) transport, whose receiving
+/// endpoint is called a DC target.
 pub const DC_WRITE_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a node aborts a write to a DC target.
 pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,8 +25,8 @@ pub const NODE_ENDPOINTS_MAX: usize = 16;
 const TICKET_KEY_DERIVATION_CONTEXT: &str = "tenfour direct read ticket v1";
 
 /// A credential that lets a client connect to nodes for direct reads. The client cannot send
-/// requests on such a connection. It only receives the chunks that a gateway tells the node to send
-/// to this session.
+/// requests on such a connection. It only receives the chunks that its gateway tells the node to
+/// deliver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DirectReadTicket {
     /// Random id of the client's session with its gateway.
@@ -67,9 +68,9 @@ impl DirectReadTicket {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAdmission {
     pub node: NodeId,
-    /// Random id of the connection. The client sends this id to the gateway in an authenticated
-    /// message, and chunks are delivered only on that connection. An attacker who replays the
-    /// ticket therefore receives no data.
+    /// Random id of the client's connection to the node. The client passes this id to the gateway
+    /// in an authenticated message, and the node delivers chunks only on the connection with that
+    /// id. An attacker who replays the ticket gets a different id, and therefore no data.
     pub connection_id: u64,
 }
 
@@ -94,7 +95,7 @@ pub struct DirectReadSupport {
     pub can_write_to_dc_targets: bool,
 }
 
-/// A range of the client's buffer, and the process that will write it.
+/// A range of the client's buffer, and the node or gateway that will write it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Chunk {
     /// Offset from the start of the requested range.
@@ -137,7 +138,7 @@ pub struct ChunkDelivery {
 /// The client memory that receives a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Destination {
-    /// Memory of a native protocol client that is connected to the node. The client revokes the
+    /// Memory of a client that has a native protocol connection to the node. The client revokes the
     /// node's write access if the node is too slow.
     Connection {
         session: u64,

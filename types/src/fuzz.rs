@@ -21,8 +21,9 @@ pub fn messages(bytes: &[u8]) -> bool {
         | decodes_and_round_trips::<FromNode>(bytes)
 }
 
-/// Fuzzes the native (S3 over RDMA) protocol: greetings, logins, frames, requests and responses.
-/// The input is tried both as a whole frame and as the payload of a frame with a valid MAC.
+/// Fuzzes the native protocol between RDMA clients and gateways: greetings, logins, frames,
+/// requests and responses. The input is tried both as a whole frame and as the payload of a frame
+/// with a valid MAC.
 pub fn native(bytes: &[u8]) -> bool {
     let is_greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let is_login = Login::from_bytes(bytes).is_ok_and(|login| {
@@ -143,8 +144,8 @@ pub fn names(bytes: &[u8]) -> bool {
     is_upload_id | is_bucket_name | is_object_key
 }
 
-/// Returns whether `bytes` decode as `T`. If so, checks that the value survives a round trip and
-/// that its encoding is no longer than `bytes`. The encoding may differ from `bytes`, because
+/// Returns whether `bytes` decode as `T`. If they do, asserts that the value survives a round trip
+/// and that its encoding is no longer than `bytes`. The encoding may differ from `bytes`, because
 /// postcard accepts overlong varints.
 fn decodes_and_round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = T::from_bytes(bytes) else {

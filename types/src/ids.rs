@@ -46,8 +46,8 @@ number_id!(
     Epoch(u64), "e"
 );
 number_id!(
-    /// A gateway's session with the metadata service. The gateway's stripes and commands are
-    /// numbered within its lease.
+    /// Identifies a gateway's session with the metadata service (its lease). The gateway numbers
+    /// its stripes and commands within that lease.
     LeaseId(u64), "l"
 );
 number_id!(
@@ -149,7 +149,7 @@ impl StripeId {
 
     /// Whether the stripe belongs to a metadata backup. A backup stripe has no row in the stripe
     /// table, so it can be found only by scanning the disks. Garbage collection, repair and
-    /// consistency checks ignore it. It is deleted only when its backup expires.
+    /// consistency checks ignore such a stripe. It is deleted only when its backup expires.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUP_STRIPES
     }

@@ -2,17 +2,19 @@
 //! upgrade.
 //!
 //! Every process reports the newest level that it supports. The cluster's level is raised once all
-//! processes support a newer level. The level is never lowered, because older processes may be
-//! unable to read the data that was stored at the higher level. A feature is used only after the
-//! cluster has reached that feature's level.
+//! processes support a newer level. A feature is used only after the cluster has reached that
+//! feature's level.
+//!
+//! The cluster's level is never lowered, because older processes may be unable to read data that
+//! was stored at the higher level.
 //!
 //! Level 2 is release d270f17 and level 3 is release be64bb09. Both are frozen; new features go
 //! into level 4.
 //!
 //! **To add a metadata command or query**, append the new variant to its enum. [`VariantCounts`]
-//! records how many variants the enum had at each released level. Variants beyond the last count
-//! belong to the newest level. Metadata clients do not send a variant until the cluster has reached
-//! its level.
+//! records how many variants the enum had at each released level. A variant appended since the last
+//! release therefore belongs to the newest level. Metadata clients do not send a variant until the
+//! cluster has reached its level.
 //!
 //! **At each release**, record the variant counts here and start the next level.
 //!
@@ -73,7 +75,8 @@ impl fmt::Debug for Level {
 /// From this level on, the addresses of nodes and metadata replicas may be host names.
 pub const HOST_NAMES_LEVEL: Level = Level(3);
 
-/// From this level on, a reader may verify block CRCs itself and ask nodes to skip that check
+/// From this level on, a process that fetches shards may verify their block CRCs itself, and ask
+/// nodes to skip that check
 /// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
 pub const VERIFY_AT_READER_LEVEL: Level = Level(3);
 
@@ -85,8 +88,8 @@ pub const REMOTE_RECONSTRUCTION_LEVEL: Level = Level(3);
 /// versioned.
 pub const OBJECT_VERSIONING_LEVEL: Level = Level(3);
 
-/// From this level on, a checkpoint of a disk's shard index includes the headers of the disk's
-/// segment files. An older release cannot use such a checkpoint and has to rebuild the index.
+/// From this level on, a disk's shard index checkpoint also stores the headers of the segment
+/// files. An older release cannot use such a checkpoint and has to rebuild the index.
 pub const CHECKPOINTED_HEADERS_LEVEL: Level = Level(3);
 
 /// From this level on, small objects may be repacked into other stripes.
@@ -115,12 +118,14 @@ pub const STORED_TOPOLOGY_LEVEL: Level = Level(4);
 /// From this level on, the data of a plaintext object version can be replaced by an encrypted copy.
 pub const ENCRYPT_IN_PLACE_LEVEL: Level = Level(4);
 
-/// From this level on, the configuration (buckets, users and their settings) is distributed entry
-/// by entry, and need not fit into one message. Each bucket owner has a separate size limit.
+/// From this level on, changes to buckets, users and their settings are distributed one entry at a
+/// time, so the configuration need not fit into one message. Its size is limited per bucket owner
+/// instead.
 pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
 /// From this level on, stripes may have fewer than 10 data shards ([`Shape`](crate::Shape)).
-/// Writers need not check the level. At lower levels, the cluster map allows only 10+4 stripes.
+/// Writers need not check the level, because the cluster map allows only 10+4 stripes at lower
+/// levels.
 pub const SHORTENED_STRIPES_LEVEL: Level = Level(4);
 
 /// From this level on, a gateway may look up many objects with one query, and fetch from many
@@ -135,8 +140,8 @@ pub const REMOTE_STORES_LEVEL: Level = Level(4);
 /// ([`crate::direct`]).
 pub const DIRECT_READS_LEVEL: Level = Level(4);
 
-/// From this level on, splitting a metadata group also splits its share of each quota. This happens
-/// even if it is unknown how much the keys that move to the new group use.
+/// From this level on, splitting a metadata group always divides the group's share of each quota
+/// with the new group. If the quota usage of the moving keys is unknown, each group gets half.
 pub const SPLIT_QUOTA_SHARES_LEVEL: Level = Level(4);
 
 /// The number of variants of a serialized enum at each released feature level, starting with

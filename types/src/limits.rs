@@ -1,4 +1,4 @@
-//! Limits shared by several files: sizes, counts, depths and timeouts.
+//! Limits that several source files share: sizes, counts, depths and timeouts.
 //!
 //! Every queue, buffer, retry and wait must have a limit. A limit that only one file uses is
 //! defined at the top of that file instead of here.
@@ -15,8 +15,8 @@ pub const TOTAL_SHARDS: usize = DATA_SHARDS + PARITY_SHARDS;
 /// Largest payload of one shard, bytes (*stored*).
 pub const SHARD_BYTES_MAX: usize = 1 << 20;
 /// Smallest payload of one shard, bytes (*stored*). This payload and the shard's header fill
-/// exactly one disk block, so smaller shards would save no disk space. With this minimum, a small
-/// object spans one or two data shards instead of all ten.
+/// exactly one disk block, so smaller shards would save no disk space. The minimum also keeps a
+/// small object within one or two data shards, instead of spreading it over all ten.
 pub const SHARD_BYTES_MIN: usize = 3904;
 /// Shard payload lengths are a multiple of this many bytes (*stored*), the size of a cache line and
 /// of an AVX-512 vector.
@@ -56,16 +56,16 @@ pub const LIST_KEYS_MAX: usize = 1000;
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;
 /// Maximum buckets per user. From feature level 4 on, a bucket quota replaces this limit.
 pub const BUCKETS_PER_USER_MAX: usize = 1000;
-/// Maximum total size of all buckets and users, bytes. Applies only below feature level 4, where
-/// the whole configuration is sent in one message.
+/// Maximum size of the encoded configuration (all bucket and user definitions), bytes. Applies only
+/// below feature level 4, where the whole configuration is sent in one message.
 pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 
 // Metadata replicas enforce the next six limits when they apply a Raft command. All replicas must
 // agree on the outcome, so changing one of these limits needs a new feature level.
 /// Maximum total number of buckets, bucket settings, access keys and IAM documents in a cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
-/// Number of configuration versions kept in the change log of buckets and users. A process whose
-/// cached configuration is older than the log reloads the whole configuration.
+/// Number of recent configuration versions whose changes the metadata service keeps. A process
+/// whose cache is further behind must reload the whole configuration.
 pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
 /// Maximum combined size in bytes of one bucket's lifecycle, notification, replication, CORS and tag
 /// settings. The limit ensures that each settings document fits into one Raft entry.
@@ -81,9 +81,9 @@ pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.
 pub const RAFT_ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Largest value in the sled database, bytes. sled stores a value in a separate file if it exceeds
-/// a quarter of sled's segment size. Those files are never synced, so a crash could lose such a
-/// value.
+/// Largest value in the sled database, bytes. sled stores a value in a separate file if the value
+/// exceeds a quarter of sled's segment size. sled never syncs those files, so a crash could lose
+/// such a value.
 pub const SLED_VALUE_BYTES_MAX: usize = 16 << 10;
 /// Number of key slots (*stored*). Object keys hash to slots, and each slot is assigned to a
 /// metadata group.
@@ -91,9 +91,9 @@ pub const KEY_SLOTS: u16 = 1024;
 /// Largest message of the metadata service, bytes. The limit does not apply to storage node
 /// messages, which are RDMA SENDs of at most 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Largest response of metadata group 0 (the cluster state), bytes, for clients that support
-/// [`LARGE_RESPONSES_LEVEL`](crate::level::LARGE_RESPONSES_LEVEL). The limit is high because the
-/// cluster map and the status report grow with the cluster.
+/// Largest response of metadata group 0, which holds the cluster state, bytes. The limit is high
+/// because the cluster map and the status report grow with the cluster. It applies only to clients
+/// that support [`LARGE_RESPONSES_LEVEL`](crate::level::LARGE_RESPONSES_LEVEL).
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Default number of staging slots that a node grants to each peer, if it has enough memory. A
@@ -108,7 +108,8 @@ pub const NODE_DOWN_AFTER_MS: u64 = 3000;
 /// milliseconds.
 pub const NODE_OUT_AFTER_MS: u64 = 600_000;
 /// Time without contact after which the metadata service revokes a gateway's session lease,
-/// milliseconds. Until then, deleted data is kept if that gateway might still be reading it.
+/// milliseconds. Until then, garbage collection keeps any deleted data that the gateway might still
+/// be reading.
 pub const GATEWAY_OUT_AFTER_MS: u64 = 86_400_000;
 /// Interval between a node's heartbeats, milliseconds.
 pub const NODE_HEARTBEAT_MS: u64 = 500;

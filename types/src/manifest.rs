@@ -46,7 +46,7 @@ impl Wire for Manifest {
 /// The location of an object's bytes, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Body {
-    /// The byte ranges of stripes that hold the object. Empty for an empty object.
+    /// The stripe ranges that hold the object's data. Empty for an empty object.
     Extents(Vec<Extent>),
     /// The parts of a multipart upload. The metadata service stores each part's extents separately,
     /// in its parts table.

@@ -1,7 +1,7 @@
 //! Latency histograms and the metrics that processes report for operators.
 //!
-//! Recording a sample takes a few atomic additions. Processes send only the count of each histogram
-//! bucket, not its bounds, so the bounds must never change.
+//! Recording a sample takes a few atomic additions. Processes report the sample count of each
+//! histogram bucket without the bucket's bounds, so the bounds must never change.
 
 use crate::{DiskId, MetaGroupId};
 use serde::{Deserialize, Serialize};
@@ -70,8 +70,8 @@ impl HistogramSnapshot {
         (count > 0).then(|| self.total_seconds() / count as f64)
     }
 
-    /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within the bucket that
-    /// contains it. The result is at most the highest bucket bound.
+    /// Estimates a quantile in seconds, by interpolating within the bucket that contains it. For
+    /// p99, pass 0.99. The result is at most the highest bucket bound.
     pub fn quantile_seconds(&self, quantile: f64) -> Option<f64> {
         let target_rank = self.count() as f64 * quantile;
         let (mut cumulative_count, mut lower_bound) = (0.0, 0);
@@ -126,7 +126,7 @@ pub struct DiskMetrics {
     pub reads: HistogramSnapshot,
     /// Number of queued shard writes and reads.
     pub waiting: u64,
-    /// Time since the current write, flush or read started, in milliseconds. It reveals a hung
+    /// Age of the oldest write, flush or read in progress, in milliseconds. It reveals a hung
     /// operation, which the histograms miss because they count only completed operations.
     pub busy_ms: u64,
     /// Number of failed writes, flushes and reads.

@@ -156,8 +156,7 @@ impl ChecksumKind {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checksum {
     pub kind: ChecksumKind,
-    /// The checksum in big-endian byte order, which is the order that S3 uses before base64
-    /// encoding.
+    /// The checksum's raw bytes, big-endian. S3 sends these bytes base64-encoded.
     pub value: Vec<u8>,
     /// The part count of a `COMPOSITE` checksum; `None` for a `FULL_OBJECT` one.
     pub parts: Option<u32>,

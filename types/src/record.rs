@@ -1,5 +1,5 @@
-//! The shard record: the layout of a shard on disk. The same bytes arrive in a staging slot, the
-//! node's buffer for receiving one shard.
+//! The shard record: the layout of a shard on disk. A record has the same layout in a staging slot,
+//! the node's buffer for receiving one shard.
 //!
 //! ```text
 //!      0  stamp, 64 bytes, written by the node that stores it
@@ -14,15 +14,18 @@
 //!         zeros up to a multiple of RECORD_ALIGN_BYTES
 //! ```
 //!
-//! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it.
+//! Each field is preceded by its byte offset. `H` is the payload offset, `segment` is the segment's
+//! generation, and `target` is the disk id. All numbers are little-endian. Each `crc64` is the
+//! CRC-64/NVME of the 56 bytes before it.
 //!
 //! The gateway leaves the stamp zeroed, and sends header, block table and payload in one RDMA
-//! WRITE. The node revokes write access to the slot, verifies the record and fills in the stamp. It
-//! then appends the record to a segment (a data file on the disk).
+//! WRITE. The node revokes the gateway's write access to the staging slot, verifies the record and
+//! fills in the stamp. It then appends the record to a segment, which is a data file on the disk.
 //!
-//! The digest covers the stripe id, shard index, payload length and block table, so it stays the
-//! same when a shard is copied to another disk. The header names the intended disk, and the stamp
-//! names the position on that disk. They reveal misdirected writes and stale records.
+//! The digest covers only the stripe id, shard index, payload length and block table, so it stays
+//! the same when a shard is copied to another disk. The header names the intended disk, and the
+//! stamp names the position on that disk. A reader checks both to detect misdirected writes and
+//! stale records.
 
 use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
@@ -42,8 +45,8 @@ const FORMAT_VERSION: u8 = 1;
 const CRC_OFFSET: usize = 56;
 const DIGEST_KEY_DERIVATION_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
-/// Returns the size of everything that precedes the payload in a record: stamp, header, block table
-/// and padding. This is also the payload's offset.
+/// Returns the payload's offset in a record. The payload follows the stamp, header, block table and
+/// padding.
 pub const fn payload_offset_bytes(payload_bytes: usize) -> usize {
     (BLOCK_TABLE_OFFSET + 8 * payload_bytes.div_ceil(CRC_BLOCK_BYTES))
         .next_multiple_of(SHARD_ALIGN_BYTES)
@@ -54,7 +57,8 @@ pub const fn record_bytes(payload_bytes: usize) -> usize {
     (payload_offset_bytes(payload_bytes) + payload_bytes).next_multiple_of(RECORD_ALIGN_BYTES)
 }
 
-/// Identifies the shard in a record. The sender writes the header when it erasure-codes the stripe.
+/// Identifies the shard in a record. The gateway or node that erasure-codes the stripe writes the
+/// header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardHeader {
     pub stripe: StripeId,
@@ -72,8 +76,8 @@ pub struct ShardHeader {
 /// when it appends the record to a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordStamp {
-    /// The generation of the segment that holds the record. A segment gets a new generation each
-    /// time it is reused.
+    /// The generation of the segment that holds the record. A segment file gets a new generation
+    /// each time it is reused, so that its old records can be recognized as stale.
     pub segment_generation: u64,
     /// Increases with each record written to the disk, across all segments.
     pub sequence_number: u64,
@@ -273,8 +277,8 @@ impl RecordStamp {
     /// Whether the stamp says that the record was written at `offset` in its segment. A mismatch
     /// reveals a misdirected write.
     ///
-    /// Older releases stored 0 instead of the offset, so a stored 0 matches any `offset`. No record
-    /// really starts at offset 0.
+    /// Older releases stored 0 instead of the offset, so a stored 0 matches any `offset`. This is
+    /// unambiguous, because no record starts at offset 0.
     pub fn matches_offset(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }

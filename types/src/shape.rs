@@ -1,9 +1,10 @@
 //! The shape of a stripe: how many of the ten data shards it stores.
 //!
-//! A *shortened* stripe stores the first *k* data shards and all four parity shards. The other data
-//! shards are *omitted*: they are zeros by definition, and are never stored, sent or read. Shards
-//! keep their indexes, so every shape uses the same erasure code and survives the loss of any four
-//! shards.
+//! A *shortened* stripe stores only the first *k* data shards, plus all four parity shards. The
+//! other data shards are *omitted*. They count as all zeros, and are never stored, sent or read.
+//!
+//! The stored shards keep their indexes. Every shape therefore uses the same erasure code, and
+//! survives the loss of any four shards.
 
 use crate::ShardIndex;
 use crate::limits::{
@@ -14,12 +15,12 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 /// The fixed cost of writing one shard, expressed as bytes of disk space. Each write costs a
-/// message, a flush and an entry in the disk's index. [`Shape::cheapest`] accepts up to this much
-/// extra disk space to write one shard fewer.
+/// message, a flush and an entry in the disk's shard index. [`Shape::cheapest`] accepts up to this
+/// much extra disk space to write one shard fewer.
 ///
-/// The value must be below 16 KiB, so that a 4 KiB object is stored as 2+4 and not as 1+4. As 2+4
-/// it takes 24 KiB. As 1+4 it takes 40 KiB, because each shard with its header then needs two disk
-/// blocks.
+/// The value must be below 16 KiB, so that a 4 KiB object is stored as 2+4 (data + parity shards)
+/// and not as 1+4. With 2+4, the object takes 24 KiB. With 1+4, it takes 40 KiB, because each shard
+/// and its header then need two disk blocks.
 const WRITE_COST_BYTES: usize = 12 << 10;
 
 /// The number of data shards that a stripe stores, from 1 to 10. A shape with more data shards is
@@ -74,8 +75,8 @@ impl Shape {
     }
 
     /// Returns the payload size of each shard of a stripe that holds `data_bytes`. The data is
-    /// divided evenly among the data shards. The result is rounded up to whole cache lines, and is
-    /// at least `SHARD_BYTES_MIN`.
+    /// divided evenly among the data shards. The result is rounded up to a multiple of
+    /// `SHARD_ALIGN_BYTES`, and is at least `SHARD_BYTES_MIN`.
     pub fn shard_bytes(self, data_bytes: usize) -> usize {
         data_bytes
             .div_ceil(self.data_shard_count())
@@ -83,7 +84,7 @@ impl Shape {
             .max(SHARD_BYTES_MIN)
     }
 
-    /// Returns the bytes that a stripe with `data_bytes` takes on all disks together.
+    /// Returns the total disk space, including parity, of a stripe that holds `data_bytes`.
     pub fn disk_bytes(self, data_bytes: usize) -> usize {
         self.total_shard_count() * record_bytes(self.shard_bytes(data_bytes))
     }

@@ -1,5 +1,5 @@
-//! Shard references and shard errors, shared by the storage node protocol and by direct reads (from
-//! node to client).
+//! Shard references and shard errors. Both the storage node protocol and direct reads (from node to
+//! client) use them.
 
 use crate::{Digest, DiskId, ShardIndex, StripeId};
 use serde::{Deserialize, Serialize};
@@ -46,9 +46,8 @@ pub enum ShardError {
     /// The node is overloaded; retry later or elsewhere.
     #[error("the node is overloaded")]
     Overloaded,
-    /// The sender's cluster map is out of date: the placement group now assigns this shard index to
-    /// another disk. The sender must fetch a newer map. This is not a node failure, and nothing was
-    /// stored.
+    /// The sender's cluster map is out of date, and the shard is now assigned to another disk.
+    /// Nothing was stored. The node has not failed; the sender must fetch a newer map.
     #[error("the sender's cluster map is stale: the shard is now assigned to another disk")]
     StaleEpoch,
 }

@@ -4,25 +4,28 @@
 //!
 //! **Storing a shard** takes one round trip and no request message. The node grants the client
 //! write access to several staging slots in advance. Each slot is a buffer for one shard. The
-//! client RDMA-WRITEs a shard record ([`crate::record`]) to the start of a slot, with the slot
-//! index as immediate data. The record's trailing padding is not sent. The node revokes the grant,
-//! then verifies and persists the record. Only then does it respond with [`FromNode::Stored`] and
-//! the slot's next grant.
+//! client RDMA-WRITEs the shard to the start of a slot, with the slot index as immediate data. The
+//! shard is sent in its on-disk layout ([`crate::record`]), without the trailing padding.
+//!
+//! The node revokes the grant, then verifies and persists the shard. Only then does it respond with
+//! [`FromNode::Stored`], which contains a new grant for the slot.
 //!
 //! **Fetching** takes one request, which grants a range of client memory. The node RDMA-WRITEs the
-//! requested blocks into that range. It then responds with [`FromNode::Fetched`] and the shard's
-//! block table, which holds one CRC per block. The client verifies the table against the shard's
-//! expected digest. With [`ToNode::FetchUnverified`], the node leaves the CRC check of the blocks
-//! to the client. A lost shard is requested with [`ToNode::Reconstruct`], and delivered like a
-//! fetched one.
+//! requested blocks of the shard into that range. It then responds with [`FromNode::Fetched`] and
+//! the shard's block table, which holds one CRC per block. The client verifies the table against
+//! the shard's expected digest. With [`ToNode::FetchUnverified`], the client also checks the
+//! blocks' CRCs, and the node skips that check.
+//!
+//! A client can also ask a node to reconstruct a lost shard ([`ToNode::Reconstruct`]). The node
+//! returns the result like a fetched shard.
 //!
 //! **Direct reads** ([`crate::direct`]): a gateway instructs a node to write a range of a shard to
 //! an external S3 client ([`ToNode::Deliver`]).
 //!
-//! **Restoring lost metadata** reads the backups on the nodes' disks, using only
-//! [`ToNode::ListCopies`] and fetches. Without metadata, the restore tool does not know which node
-//! is at an address. It therefore connects with [`Hello::to_any_node`], and learns the id from the
-//! node. One node's address is enough to find the others ([`ToNode::Topology`]).
+//! **Restoring lost metadata.** The restore tool reads the metadata backups from the nodes' disks,
+//! using only [`ToNode::ListCopies`] and fetches. Without metadata, the tool does not know which
+//! node is at an address. It therefore connects with [`Hello::to_any_node`], and the node reports
+//! its id. One node's address is enough to find the others ([`ToNode::Topology`]).
 //!
 //! The client sends [`Hello`] as the private data of its connection request. A message in either
 //! direction must fit into one RDMA SEND (16 KiB). The client can write only to the slots that it
@@ -84,8 +87,8 @@ impl Wire for Hello {
     const NAME: &'static str = "shard service hello";
     const VERSION: u8 = 2;
 
-    /// Stores `will_store` in the format version byte: version 1 means true, and version 2 means
-    /// false.
+    /// Encodes `will_store` in the format version byte instead of the body: version 1 means true,
+    /// and version 2 means false.
     fn to_bytes(&self) -> Vec<u8> {
         let version = if self.will_store { 1 } else { 2 };
         postcard::to_extend(&(self.cluster, self.node), vec![version]).unwrap_or_default()
@@ -130,7 +133,7 @@ pub enum ToNode {
     Verify {
         /// Echoed in the response.
         request_id: u32,
-        /// At most 256.
+        /// The shards to verify, at most 256.
         shards: Vec<ShardRef>,
     },
     /// Requests the status of the node's disks.
@@ -153,8 +156,8 @@ pub enum ToNode {
         destination: Remote,
     },
     /// Like `FetchAtEpoch`, but the sender verifies the block CRCs. The node still checks the
-    /// header and the block table. It checks the blocks only if the shard is already marked as
-    /// damaged. If the sender finds a mismatch, it sends `Verify` for the shard.
+    /// shard's header and block table. The node checks the block CRCs only if it has already marked
+    /// the shard as damaged. A sender that finds a CRC mismatch sends `Verify` for the shard.
     FetchUnverified {
         /// Epoch of the sender's cluster map.
         epoch: Epoch,
@@ -206,11 +209,11 @@ pub enum ToNode {
     FetchMany {
         /// Echoed in the response.
         request_id: u32,
-        /// The sender must limit the ranges so that the block tables of their shards fit in one
-        /// response.
+        /// The ranges to fetch. The sender must ensure that the block tables of all these shards
+        /// fit in one response.
         ranges: Vec<BlockRange>,
-        /// Destination of the WRITE, which receives the ranges back to back. Its length must equal
-        /// their total length.
+        /// Destination of the WRITE, which receives the ranges back to back. It must be exactly as
+        /// long as all ranges together.
         destination: Remote,
     },
     /// Asks for the node's endpoints and capabilities for direct reads. This request, `Deliver` and
@@ -221,8 +224,8 @@ pub enum ToNode {
         request_id: u32,
         delivery: ChunkDelivery,
     },
-    /// Tells the node to start writing a chunk to a client's dynamically connected (DC) target. The
-    /// node must have reported the chunk as ready in its response to `Deliver`.
+    /// Tells the node to start writing a chunk to a client that uses the dynamically connected (DC)
+    /// RDMA transport. The node must have reported the chunk as ready in its response to `Deliver`.
     StartWrite {
         request_id: u32,
         /// Id of the `Deliver` request.
@@ -239,18 +242,18 @@ impl Wire for ToNode {
 pub enum FromNode {
     /// The connection's staging slots. Sent once, as the first message.
     Slots {
-        /// Slot *i* is `slots[i]`.
+        /// Write access to each staging slot, in order of slot index.
         slots: Vec<Remote>,
         /// The epoch of the node's cluster map.
         epoch: Epoch,
     },
-    /// The outcome of storing the record that was written to a slot.
+    /// The outcome of storing the shard that the client wrote to a staging slot.
     Stored {
         slot_index: u16,
         /// `Ok` means that the shard is durable. On an error, nothing was stored.
         result: Result<(), ShardError>,
-        /// New write access to the staging slot. The previous access has been revoked, so the
-        /// client cannot reuse the slot until it receives this message. This provides flow control.
+        /// New write access to the staging slot. For flow control, the node has revoked the
+        /// previous access, so the client cannot reuse the slot until it receives this message.
         next_grant: Remote,
     },
     /// Response to a fetch. On success, the blocks are already in the client's memory.
@@ -295,8 +298,8 @@ pub enum FromNode {
         support: DirectReadSupport,
     },
     /// Response to `Deliver` and `StartWrite`, with the chunk's digest. Success normally means that
-    /// the chunk is in the client's memory. For a `Deliver` to a dynamically connected (DC) target,
-    /// it means only that the node is ready for `StartWrite`.
+    /// the chunk is in the client's memory. The exception is a `Deliver` over the dynamically
+    /// connected (DC) transport, where success means only that the node is ready for `StartWrite`.
     Delivered {
         request_id: u32,
         result: Result<[u8; 32], DeliveryError>,
@@ -324,13 +327,13 @@ impl FromNode {
     }
 }
 
-/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only when
-/// restoring lost metadata, for which the addresses in the configuration files may be out of date.
+/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only to
+/// restore lost metadata, because the addresses in the configuration files may be out of date.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Topology {
     /// When the node first saw this topology, in milliseconds since the Unix epoch. A restore uses
-    /// this time to pick the newest topology. Cluster map epochs would not work, because an earlier
-    /// restore may have rewound them.
+    /// this time to pick the newest topology. It cannot compare cluster map epochs instead, because
+    /// an earlier restore may have reset the epoch to a lower value.
     pub first_seen_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
@@ -378,8 +381,8 @@ pub struct DiskStatus {
     pub shards: u64,
     /// Bytes used by the stored shards, including their headers and padding.
     pub used_bytes: u64,
-    /// Total capacity for shards, in bytes. Less than the disk's nominal capacity if its file
-    /// system currently has too little free space.
+    /// Total capacity for shards, in bytes. This is less than the disk's nominal capacity if its
+    /// file system currently has too little free space.
     pub capacity_bytes: u64,
     /// Number of flushes (`fdatasync`) since startup. A flush that covers several writes counts
     /// once.

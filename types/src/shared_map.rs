@@ -25,7 +25,7 @@ pub struct SharedMap<K, V> {
     len: usize,
 }
 
-/// A tree node: a list of slots sorted by key. In a leaf, every slot holds a value; in an inner
+/// A tree node: a list of slots sorted by key. In a leaf, every slot holds a value. In an inner
 /// node, every slot holds a child node. Only the root may be empty.
 type Node<K, V> = Arc<Vec<Slot<K, V>>>;
 
@@ -54,8 +54,9 @@ impl<K, V> Clone for Slot<K, V> {
 }
 
 impl<K, V> Slot<K, V> {
-    /// Packs `slots` into tree nodes, and returns one slot per node for insertion into the parent.
-    /// Normally builds one node. Builds two if `slots` is too long, and none if it is empty.
+    /// Packs `slots` into tree nodes, and returns the slots that link those nodes into their
+    /// parent. Normally builds one node. Builds two if `slots` exceeds `NODE_SLOTS_MAX`, and none
+    /// if it is empty.
     fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
         let upper_half = if slots.len() > NODE_SLOTS_MAX {
             slots.split_off(slots.len() / 2)
@@ -91,8 +92,8 @@ fn find_slot_index<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: 
 }
 
 /// Restores the B-tree invariants after the child at `child_index` has changed. Splits the child if
-/// it is too large, and merges it with a sibling if it is too small. Otherwise only updates its key
-/// in `slots`.
+/// it is too large, and merges it with a sibling if it is too small. Otherwise only updates the
+/// child's smallest key in `slots`.
 fn rebalance_child<K, V>(slots: &mut Vec<Slot<K, V>>, child_index: usize) {
     let Slot {
         key,

@@ -1,8 +1,8 @@
 //! AWS Signature Version 4: signing keys, canonical requests and the strings to sign.
 //!
-//! Shared by the code that signs requests (the SDK, the KMS client) and the code that verifies them
-//! (IAM and STS calls, browser POST uploads, streamed chunks, the S3 over RDMA login). See
-//! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
+//! Both signing and verifying code use this module. The SDK and the KMS client sign requests. The
+//! server verifies IAM and STS calls, browser POST uploads, streamed chunks and the S3 over RDMA
+//! login. See <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
 
 use crate::rdma_token::HexDisplay;
 use aws_lc_rs::{constant_time, digest, hmac};

@@ -5,8 +5,8 @@ use crate::limits::TOTAL_SHARDS;
 use crate::{Digest, DiskId, Epoch, PlacementGroupId, Shape, ShardIndex, StripeId, Wire};
 use serde::{Deserialize, Serialize};
 
-/// Records the location of a shard that is not on its home disk. The home disk is the one that the
-/// stripe's placement group assigns to the shard.
+/// An override records the location of a shard that is not on its home disk. The home disk is the
+/// disk that the stripe's placement group assigns to the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementOverride {
     pub index: ShardIndex,
@@ -35,13 +35,15 @@ pub struct StripeRow {
 }
 
 impl StripeRow {
-    /// Placeholder digest for each data shard that is omitted from a stripe with fewer than 10 data
-    /// shards. It is part of the on-disk format from feature level 4 on. No real digest has this
-    /// value, so older rows are correctly read as 10+4 stripes.
+    /// Marks a data shard as omitted. A stripe with fewer than 10 data shards has this value in
+    /// `digests` for each data shard that it does not store.
+    ///
+    /// The value is part of the on-disk format from feature level 4 on. No real digest equals it,
+    /// so older rows are correctly read as 10+4 stripes.
     pub const OMITTED_DIGEST: Digest = Digest(*b"shard not stored");
 
-    /// Returns the stripe's shape, which is the number of data shards that it stores. Counts the
-    /// digests before the first `OMITTED_DIGEST`.
+    /// Returns the stripe's shape, which is the number of data shards that it stores. That is the
+    /// number of digests before the first `OMITTED_DIGEST`, or 10 if there is none.
     pub fn shape(&self) -> Shape {
         let is_next_shard_omitted = |shape: &Shape| {
             self.digests.get(shape.data_shard_count()) == Some(&Self::OMITTED_DIGEST)
@@ -70,7 +72,7 @@ impl StripeRow {
     pub fn shard_bytes(&self) -> usize {
         self.shape().shard_bytes(self.data_bytes as usize)
     }
-    /// Returns the bytes that the stripe takes on all disks together.
+    /// Returns the stripe's total disk space, including parity.
     pub fn disk_bytes(&self) -> usize {
         self.shape().disk_bytes(self.data_bytes as usize)
     }

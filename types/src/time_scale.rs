@@ -5,8 +5,8 @@
 //! overloaded machine, a factor above 1 lengthens all these durations in proportion, so that
 //! slowness is not mistaken for failure.
 //!
-//! Limits that are unrelated to speed, such as the lifetime of a signature or of an RDMA memory
-//! grant, are not scaled. Neither are delays whose only purpose is to avoid redundant work.
+//! Limits that are unrelated to speed, such as the lifetime of a signature or of RDMA access to a
+//! buffer, are not scaled. Delays that only avoid redundant work are not scaled either.
 //!
 //! The factor is set once from the configuration, before any timer starts. All processes of a
 //! cluster should use the same factor, since a sender's heartbeat interval must be shorter than the

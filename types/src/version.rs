@@ -24,7 +24,7 @@ pub enum Versioning {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// The version id. An object that was stored before tenfour supported versioning counts as the
-    /// null version. It has the lowest `VersionId::sequence`.
+    /// null version, and has the lowest `VersionId::sequence`.
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
@@ -58,7 +58,7 @@ pub struct Encryption {
     pub key_id: String,
     /// The SSE-KMS encryption context, as the JSON that the client sent.
     pub context: Option<String>,
-    /// The `BucketKeyEnabled` setting, as reported to clients.
+    /// The `BucketKeyEnabled` flag that is reported to clients.
     pub bucket_key: bool,
 }
 
@@ -77,7 +77,7 @@ pub enum EncryptionKind {
 /// The owner and ACL of a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionAccess {
-    /// The access key id of the user who owns the version; `None` if the bucket's owner does.
+    /// The access key id of the user who owns the version, or `None` if the bucket's owner owns it.
     pub owner: Option<String>,
     /// The ACL grants, as text. `None` means full control for the owner, and no other grants.
     pub grants: Option<String>,

@@ -23,8 +23,8 @@ pub fn elements_with_any_name<'a, const N: usize>(
     xml: &'a str,
     names: [&'a str; N],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    // Strip any byte order mark. The XML reader does not count it, so the reader's offsets would
-    // otherwise be wrong for `xml`.
+    // Strip any byte order mark. The XML reader skips it without counting its bytes, so the
+    // reader's offsets would not match `xml`.
     let xml = xml.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(xml);
     let config = reader.config_mut();

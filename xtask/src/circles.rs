@@ -9,8 +9,8 @@
 use crate::source::{read_workspace_files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Crates that are not checked. The chaos simulator's kernel is exempt because its modules depend
-/// on each other, as in a real kernel.
+/// Crates that are not checked. `chaos/sim/kernel` simulates an OS kernel, and its modules depend
+/// on each other as in a real one.
 const EXCLUDED_CRATES: &[&str] = &["chaos/sim/kernel"];
 
 /// A module's path within its crate; empty for the crate root.
@@ -72,8 +72,8 @@ impl CrateImports {
         self.imports_by_module.contains_key(path)
     }
 
-    /// Resolves `path`, as written in `importing_module`, to the module that defines the item. Returns `None`
-    /// if the path leads outside the crate.
+    /// Returns the module that defines the item at `path`, where `path` is written in
+    /// `importing_module`. Returns `None` if the path leads outside the crate.
     fn resolve_defining_module(
         &self,
         importing_module: &[String],
@@ -163,7 +163,7 @@ impl CrateImports {
     }
 }
 
-/// Whether `start_module` uses `end_module`, directly or transitively.
+/// Whether `start_module` imports `end_module`, directly or transitively.
 fn is_reachable(
     graph: &BTreeMap<String, BTreeMap<String, String>>,
     start_module: &str,

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The only places where `unsafe` code is allowed, with the reasons.
+/// Paths in which `unsafe` code is allowed, each with the reason.
 const UNSAFE_ALLOWED_PATHS: &[(&str, &str)] = &[
     ("rdma/src/verbs", "libibverbs"),
     ("rdma/src/shm", "mapped memory of other processes"),
@@ -71,9 +71,10 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
     violations
 }
 
-/// Returns the paths that a Markdown document references. A relative link is resolved from the
-/// document's directory. A path in backticks is resolved from the workspace root. It is included
-/// only if it starts with a crate's directory.
+/// Returns the paths that a Markdown document references, in links or in backticks.
+///
+/// A relative link is resolved from the document's directory. Text in backticks counts as a path
+/// only if it starts with a crate's directory, and is resolved from the workspace root.
 fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
     let document_dir = workspace_root()
         .join(document_path)

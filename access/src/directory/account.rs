@@ -1,5 +1,5 @@
-//! Operations on the IAM account's alias and its OpenID Connect identity providers. They return the
-//! changes for the caller to commit.
+//! Operations on the IAM account's alias and its OpenID Connect identity providers. The operations
+//! do not modify the `Directory`. They return the changes, and the caller commits them.
 
 use super::Directory;
 use super::changes::{CreationInfo, DirectoryChanges};
@@ -47,7 +47,8 @@ fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     check_tags(&provider.tags)
 }
 
-/// Returns the issuer URL without its scheme and trailing slash.
+/// Returns a provider's name, which is its issuer URL without the scheme and the trailing slash.
+/// Fails if the URL is invalid.
 fn provider_name_from_url(url: &str) -> Result<&str, IamError> {
     let name = url
         .strip_prefix("https://")

@@ -24,9 +24,9 @@ pub enum AccessKeyChange {
     /// The key's user was renamed. The string is the user's new name.
     RenameUser(String),
     Remove,
-    /// Disables the access key and destroys its secret, but keeps its record. This is needed if the
-    /// key's id also serves as the user's canonical id, which identifies the owner of buckets and
-    /// objects.
+    /// Disables the access key and destroys its secret, but keeps its record. Used instead of
+    /// `Remove` if the key's id is also the user's canonical id. Buckets and objects refer to their
+    /// owner by that id.
     Retire,
 }
 

@@ -1,5 +1,5 @@
-//! IAM group operations. Each user's document lists the groups that the user belongs to, and a
-//! group's document does not list its members.
+//! IAM group operations. Membership is stored only in the users' documents, each of which lists the
+//! user's groups.
 
 use super::Directory;
 use super::changes::{CreationInfo, DirectoryChanges};

@@ -1,5 +1,5 @@
-//! Resolves a requester to its *identity*: its principal and the policies that apply to it.
-//! Policies are parsed (*compiled*) on first use, and the result is cached.
+//! Resolves a requester to its *identity*, which consists of its principal and the policies that
+//! apply to it. Policies are parsed (*compiled*) on first use, and the result is cached.
 //!
 //! A *session* is a set of temporary credentials issued by STS.
 
@@ -19,8 +19,8 @@ const CACHED_SESSIONS_MAX: usize = 10_000;
 /// policy may contain deny statements.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
-/// A policy that matches no action, and so neither allows nor denies anything. A federated user
-/// gets it as the session policy if the token request specified none.
+/// A policy that matches no action, and so neither allows nor denies anything. It becomes a
+/// federated user's session policy if the `GetFederationToken` request specified none.
 const NO_OP_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
@@ -32,9 +32,9 @@ pub struct Identity {
     pub identity_policies: Vec<Arc<NamedPolicy>>,
     pub permissions_boundary: Option<Arc<NamedPolicy>>,
     pub session_policies: Vec<Arc<NamedPolicy>>,
-    /// The id that is recorded as the owner of this identity's buckets. It is the id of an access
-    /// key. `None` for roles and for users created through the IAM API. Their buckets belong to
-    /// root, the equivalent of the AWS account.
+    /// The access key id that is recorded as the owner of this identity's buckets. `None` for roles
+    /// and for users created through the IAM API. Their buckets belong to root, the equivalent of
+    /// the AWS account.
     pub canonical_id: Option<String>,
 }
 
@@ -141,7 +141,8 @@ impl Directory {
         })
     }
 
-    /// Returns the identity of a user. `user_name` must be in lower case.
+    /// Returns the identity of a user, or `None` if the user does not exist or its policies cannot
+    /// be resolved.
     pub(super) fn identity_for_user_name(&self, user_name: &str) -> Option<Arc<Identity>> {
         let entry = self.users.get(user_name)?;
         entry.compiled.get_or_init(&self.snapshot_token, || {

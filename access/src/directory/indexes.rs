@@ -32,8 +32,8 @@ pub(super) struct DirectoryIndexes {
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
     pub(super) users_by_access_key: MultiMap,
-    /// Maps a name to the unlisted keys whose implicit user could get that name. Each key is
-    /// entered under both its display name and its id.
+    /// Maps a user name to the unlisted keys whose implicit user could get that name. Each unlisted
+    /// key appears twice: under its display name and under its id.
     pub(super) unlisted_keys_by_name: MultiMap,
     /// Maps an unlisted key to the name of its implicit user in `Directory::users`.
     pub(super) implicit_user_by_key: SharedMap<String, String>,
@@ -41,7 +41,8 @@ pub(super) struct DirectoryIndexes {
     pub(super) unparsable_users: SharedMap<String, ()>,
     /// Maps a group to its members.
     pub(super) members_by_group: MultiMap,
-    /// Maps a managed policy's ARN to `(attachment count, permissions boundary count)`.
+    /// Maps a managed policy's ARN to two counts: the entities that have the policy attached, and
+    /// those that use it as their permissions boundary.
     pub(super) policy_usage: SharedMap<String, (usize, usize)>,
 }
 

@@ -45,10 +45,10 @@ impl User {
 
 impl Directory {
     /// Assigns each access key to its user, creating implicit users where needed. `credentials`
-    /// must be sorted.
+    /// must be sorted by access key.
     ///
-    /// Name collisions are detected only within one call. If two keys could give their implicit
-    /// users the same name, pass them in the same call.
+    /// If the implicit users of two keys could get the same name, pass both keys in the same call.
+    /// Name collisions are detected only within one call.
     pub(super) fn resolve_key_holders(
         &mut self,
         credentials: &[Credential<'_>],
@@ -131,8 +131,9 @@ impl Directory {
         let mut user_map_key = name.to_ascii_lowercase();
         if self.users.contains_key(&user_map_key) {
             // The map key is taken. That happens if two implicit users are named after access key
-            // ids that differ only in case. Append the exact id to make the map key unique. The
-            // result cannot collide with an ordinary map key, because `KEY` is in upper case.
+            // ids that differ only in case. Append the id in its original case to make the map key
+            // unique. The result cannot equal an ordinary map key, which is all lower case and so
+            // never contains `KEY`.
             user_map_key = format!("{user_map_key}/KEY/{access_key}");
         }
         self.users.insert(user_map_key.clone(), user.into());
@@ -151,7 +152,7 @@ impl Directory {
     }
 
     /// Returns the id that is recorded as the owner of buckets created with this key. Returns
-    /// `None` for IAM users, whose buckets belong to root.
+    /// `None` for users created through the IAM API, whose buckets belong to root.
     pub fn bucket_owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
         self.user_for_key(access_key)
             .map_or(Some(access_key), |user| user.owner.as_deref())
@@ -225,12 +226,12 @@ impl Directory {
     }
 
     /// Removes an access key. If the key's id is the user's canonical id, the key is retired
-    /// instead. It is then disabled but its record stays, so the user keeps their buckets, quota
-    /// and grants.
+    /// instead: it is disabled, but its record stays. The user thus keeps their buckets, quota and
+    /// grants.
     ///
-    /// `key_owns_buckets` says whether any bucket records this key's id as its owner. Removing such
-    /// a key would pass those buckets to root. The call therefore fails in that case, unless the
-    /// key can be retired.
+    /// `key_owns_buckets` says whether any bucket records this key's id as its owner. If it is true
+    /// and the key cannot be retired, the call fails, because removing the key would pass those
+    /// buckets to root.
     pub fn remove_key(
         &self,
         user_name: &str,

@@ -1,9 +1,9 @@
 //! The IAM directory: users, access keys, groups, policies, roles and identity providers. Each
 //! entity except an access key is stored in the metadata service as a JSON *document*.
 //!
-//! A directory is an immutable snapshot of the cluster's access keys and documents. Its operations
-//! return [`Changes`], which the caller commits to the metadata service. Successive snapshots share
-//! all unchanged entries. Policies are parsed (*compiled*) on first use.
+//! A [`Directory`] is an immutable snapshot of the cluster's access keys and documents. Its
+//! operations return [`DirectoryChanges`], which the caller commits to the metadata service.
+//! Successive snapshots share all unchanged entries. Policies are parsed (*compiled*) on first use.
 
 mod account;
 mod changes;
@@ -64,9 +64,11 @@ struct DocumentEntry<D, C> {
 /// A token that identifies one `Directory` snapshot. Tokens are compared by pointer.
 type SnapshotToken = Arc<()>;
 
-/// Caches a value compiled from a document. Successive snapshots share this cache. However, the
-/// value may depend on other documents, which can differ between snapshots. It is therefore valid
-/// only for the snapshot that computed it.
+/// Caches a value compiled from a document, together with the token of the snapshot that compiled
+/// it.
+///
+/// Successive snapshots share the cache, but only that snapshot may use the value. The value can
+/// depend on other documents, which may differ in another snapshot.
 #[derive(Debug)]
 struct CompiledCache<C>(RwLock<Option<(SnapshotToken, C)>>);
 

@@ -22,8 +22,9 @@ pub fn is_valid_user_name(name: &str) -> bool {
     is_valid_name(name, USER_OR_ROLE_NAME_CHARS_MAX)
 }
 
-/// Escapes characters that could control a terminal, reorder text or break a line, and those that
-/// XML does not allow. Stored display names may contain such characters.
+/// Escapes characters that are unsafe to print: those that could control a terminal, reorder text
+/// or break a line, and those that XML does not allow. Stored display names may contain such
+/// characters.
 pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     let needs_escaping = |character: char| {
         character.is_control()

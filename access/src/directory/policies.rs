@@ -95,7 +95,7 @@ impl Directory {
             .ok_or_else(|| no_such_policy_error(arn))
     }
 
-    /// Returns `arn` if it names an existing managed policy.
+    /// Returns an owned copy of `arn`. Fails if no managed policy has that ARN.
     pub(super) fn check_attachable_arn(&self, arn: &str) -> Result<String, IamError> {
         if self.policy_entry(arn).is_none() {
             let message = format!("Policy {arn} does not exist or is not attachable.");

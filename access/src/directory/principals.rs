@@ -68,8 +68,8 @@ impl Directory {
         }
     }
 
-    /// Returns the current ARN of the principal with unique id `unique_id`, or `None` if the principal was
-    /// deleted. `stored_arn` is the ARN that the principal had when the policy was stored.
+    /// Returns the current ARN of the principal that has `unique_id`, or `None` if that principal
+    /// was deleted. `stored_arn` is the ARN that the principal had when the policy was stored.
     fn current_arn(&self, stored_arn: &str, unique_id: &str) -> Option<String> {
         if matches!(self.resolve_principal(stored_arn), ResolvedPrincipal::Id(current_id) if current_id == unique_id)
         {
@@ -215,7 +215,7 @@ impl Directory {
         json.to_string()
     }
 
-    /// Returns a lint finding for each statement of a parsed policy that has no effect. If
+    /// Returns a lint finding for each of the policy's statements that has no effect. If
     /// `parse_result` is an error, returns a single finding for the whole policy.
     pub fn lint_policy(&self, parse_result: Result<Policy, PolicyError>) -> Vec<LintFinding> {
         match parse_result {
@@ -280,7 +280,7 @@ impl Directory {
 }
 
 impl Role {
-    /// Parses the trust policy and binds it to the stored principal ids.
+    /// Parses the trust policy, and binds its principals to the unique ids in `trust_ids`.
     pub fn trust_policy(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_trust(&self.trust)?.with_principal_ids(&self.trust_ids))
     }

@@ -20,7 +20,8 @@ fn candidate_user_names(credential: Credential<'_>) -> [String; 2] {
     [credential.display_name, credential.access_key].map(str::to_ascii_lowercase)
 }
 
-/// Parses a document. Returns `None` if it was removed or cannot be parsed.
+/// Parses a document. Returns `None` if `text` is `None` (the document was removed) or cannot be
+/// parsed.
 fn parse_document<D: Document>(text: Option<&str>) -> Option<D> {
     serde_json::from_str(text?).ok()
 }
@@ -41,7 +42,7 @@ impl Directory {
     }
 
     /// Returns a new snapshot with the given access keys and documents added or replaced. A value
-    /// of `None` removes the key or document. Each may be listed only once.
+    /// of `None` removes the key or document. No key or document may be listed twice.
     pub fn with_updates<'a>(
         &self,
         key_updates: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
@@ -140,8 +141,8 @@ impl Directory {
         new_directory
     }
 
-    /// Returns the access keys whose user must be determined again. `pending_keys` and
-    /// `pending_names` are the keys and user names that changed, and the search starts from them.
+    /// Returns the access keys that must be assigned to their users again. The search starts from
+    /// the changed keys (`pending_keys`) and the changed user names (`pending_names`).
     ///
     /// An implicit user's name depends on which other keys could take that name. The search
     /// therefore also follows keys that share a candidate name, transitively.

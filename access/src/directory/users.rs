@@ -92,8 +92,9 @@ impl Directory {
     /// Stores a user document for the newly created access key `credential`. The user is named
     /// after the key's display name, and its creation time is `now_s`.
     ///
-    /// Returns no changes if the display name is already taken, or is not a valid user name. In
-    /// that case the user is named after the access key id, which may not be a valid document name.
+    /// Returns no changes if the display name is already taken, or is not a valid user name. The
+    /// key then keeps an implicit user that is named after the key's id. That user is not stored,
+    /// because the id might not be a valid document name.
     pub fn persist_user_of_new_key(
         &self,
         credential: Credential<'_>,

@@ -13,8 +13,8 @@ const ARN_PART_COUNT: usize = 6;
 pub(super) enum ArnPattern {
     /// The pattern `*`, which matches every resource.
     All,
-    /// The first five parts have no wildcards or variables, so the whole ARN can be matched as one
-    /// string.
+    /// Used if the first five parts have no wildcards or variables. The whole ARN can then be
+    /// matched as one string.
     SinglePattern(Pattern),
     /// One pattern per ARN part, so that a wildcard cannot match across parts.
     PerPart(Box<[Pattern; ARN_PART_COUNT]>),
@@ -52,8 +52,8 @@ impl ArnPattern {
         Ok(Self::PerPart(part_patterns))
     }
 
-    /// Rejects a pattern that has a policy variable in any part but the last, which names the
-    /// resource. `text` is the pattern's source text, for the error message.
+    /// Rejects a pattern that has a policy variable outside the last ARN part (the resource name).
+    /// `text` is the pattern's source text, for the error message.
     pub(super) fn check_variable_position(self, text: &str) -> Result<Self, ParseError> {
         match &self {
             Self::PerPart(part_patterns)

@@ -1,5 +1,5 @@
 //! A Bloom filter for quickly skipping policy statements whose resource patterns cannot match the
-//! request. Most statements do not match.
+//! request. That is the case for most statements.
 //!
 //! A string that matches a pattern contains all of the pattern's literal parts, and therefore all
 //! of their bigrams (pairs of adjacent bytes). A statement can thus be skipped if its patterns

@@ -11,8 +11,7 @@ use crate::condition_keys::{
     KeyAvailability, availability_of_key, is_identity_provider_key, with_dependent_actions,
 };
 
-/// A reason why a statement has no effect. It may concern the whole statement, or only one of its
-/// principals or conditions.
+/// A reason why a statement, or one of its principals or conditions, has no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LintFinding {
     /// Identifies the statement by its `Sid`, as in `statement "ReadOnly"`. A statement without a
@@ -127,10 +126,10 @@ fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(KeyAvailability::UnsupportedFeature) => true,
-        // No S3 request supplies the condition keys for bucket tags. However, IAM and STS requests
-        // use the same `aws:ResourceTag/` keys for the tags of a user or role.
+        // S3 requests never supply the condition keys for bucket tags. However, IAM and STS
+        // requests supply `aws:ResourceTag/` keys, for the tags of a user or role.
         Some(KeyAvailability::BucketTag) => covers_only_s3 || condition_key.starts_with("s3:"),
-        // S3 does not know this condition key, but IAM, STS or an identity provider may supply it.
+        // This is not an S3 condition key, but IAM, STS or an identity provider may supply it.
         None => {
             covers_only_s3
                 || !(is_identity_provider_key(condition_key)

@@ -12,7 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
 /// The condition key for the source object of a server-side copy. Its values have the form
-/// `bucket/key`. A leading slash in a policy's value is ignored, because some clients send one.
+/// `bucket/key`. Some clients add a leading slash, so a leading slash is ignored in the values that
+/// a policy lists.
 pub const COPY_SOURCE_KEY: &str = "s3:x-amz-copy-source";
 
 /// One condition operator applied to one condition key.
@@ -189,8 +190,8 @@ impl Condition {
         }
     }
 
-    /// Whether the condition can hold only if the request has one of the policy's values for the
-    /// key.
+    /// Whether the condition holds only for requests whose value for the key matches one of the
+    /// values that the policy lists.
     pub(super) fn requires_listed_value(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::ForAllValues
     }
@@ -233,7 +234,8 @@ fn scalar_strings(values: &Json) -> Result<Vec<&str>, ParseError> {
 }
 
 impl Operator {
-    /// Returns `None` for an unknown operator.
+    /// Parses the values that the policy lists for an operator. Returns `None` if the operator is
+    /// unknown.
     fn parse(
         operator_name: &str,
         values: &[&str],

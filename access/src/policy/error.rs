@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use thiserror::Error;
 
-/// Describes why a policy is invalid, and where the error is. The message is the same as AWS's if
-/// AWS has an equivalent error.
+/// Describes why a policy is invalid, and where the error is. If AWS has an equivalent error, its
+/// message is reused.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct PolicyError(pub String);

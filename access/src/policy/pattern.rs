@@ -39,8 +39,9 @@ pub(super) enum Token {
     AnyString,
     /// `?`: one character.
     AnyChar,
-    /// A policy variable, given as a lower-case condition key and an optional default value. The
-    /// default is used unless the request has exactly one value for the key.
+    /// A policy variable: a lower-case condition key and an optional default value. The variable
+    /// stands for the request's value for that key. If the request has no value or several, the
+    /// default is used.
     Variable(Box<str>, Option<Box<str>>),
 }
 

@@ -33,9 +33,9 @@ pub enum PrincipalMatch {
     /// The statement names only the account. The requester's identity policies must also allow the
     /// request.
     Account,
-    /// The statement names the identity behind the requester's session. This is the assumed role
-    /// or, for a federated user, the user who called `GetFederationToken` (the issuer). The
-    /// permissions boundary and session policies still apply.
+    /// The statement names the identity behind the requester's session. For a role session, that is
+    /// the role. For a federated user, it is the *issuer*: the user who called
+    /// `GetFederationToken`. The permissions boundary and session policies still apply.
     RoleOrIssuer,
     /// The statement's principal is `*`.
     Wildcard,
@@ -174,9 +174,11 @@ pub(super) fn strongest_match(
 
 /// Whether a `NotPrincipal` list exempts `principal` from the statement.
 ///
-/// Such lists usually name the account as well as individual principals. An account entry therefore
-/// exempts the whole account only if the list names no individual principal. Naming a role or user
-/// does not exempt its sessions: the list must name the session itself.
+/// Such lists usually name the account alongside the individual principals that they are meant to
+/// exempt. An account entry therefore exempts the whole account only if the list names no
+/// individual principal.
+///
+/// Naming a role or user does not exempt its sessions. The list must name the session itself.
 pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> bool {
     match strongest_match(entries, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,

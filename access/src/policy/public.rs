@@ -11,8 +11,8 @@ use crate::{ConditionContext, Principal, Request};
 /// Condition keys that make a statement non-public when they are compared with fixed values. The
 /// requester cannot choose the value of any of these keys.
 ///
-/// AWS's list also includes the KMS key id. That key is omitted here, because the requester sets it
-/// in a header.
+/// AWS also lists the KMS key id. It is omitted here, because the requester chooses that id in a
+/// header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -45,8 +45,8 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 }
 
 fn makes_statement_non_public(condition: &Condition) -> bool {
-    // A condition does not restrict access if an anonymous request satisfies it. This is possible
-    // because anonymous requests have values for some keys. For example, `aws:userid` is
+    // A condition does not restrict access if an anonymous request satisfies it. That can happen,
+    // because even anonymous requests have values for some keys. For example, their `aws:userid` is
     // `anonymous`.
     let (principal, context) = (Principal::anonymous(), ConditionContext::default());
     let anonymous_request = Request {

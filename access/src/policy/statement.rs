@@ -55,7 +55,7 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// `statement_number` is the statement's place in the policy, counting from 1.
+    /// Parses a statement. `statement_number` is its position in the policy, counting from 1.
     pub(super) fn parse(
         json: &Json,
         statement_number: usize,

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use time::{Date, Month};
 
-/// Numbers and times are stored as fixed-point integers, so that comparisons are exact. Numbers are
-/// in billionths, and times are in nanoseconds.
+/// Numbers and times are stored multiplied by this factor, so that they are integers and
+/// comparisons are exact. Numbers are thus in billionths, and times in nanoseconds.
 const FIXED_POINT_SCALE: i128 = 1_000_000_000;
 const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;

@@ -7,8 +7,8 @@ use tenfour_access::condition_keys::{
 };
 use tenfour_access::{Policy, Principal};
 
-/// Condition keys that tenfour never supplies, because it lacks the corresponding features. AWS
-/// documents these keys for actions that tenfour does support.
+/// Condition keys that AWS documents for actions that tenfour supports, but that tenfour never
+/// supplies. They belong to features that tenfour lacks.
 const UNSUPPORTED_KEYS: [&str; 14] = [
     "aws:ResourceTag/team",
     "s3:AccessGrantsInstanceArn",

@@ -419,7 +419,8 @@ fn operators_evaluate_as_documented() {
     }
 }
 
-/// With an unparsable request value, a condition is false in an `Allow` and true in a `Deny`.
+/// If the request's value cannot be parsed, a condition is false in an `Allow` statement and true
+/// in a `Deny` statement.
 #[test]
 fn unparsable_values_fail_closed() {
     let cases: [(&str, &[(&str, &str)]); 6] = [

@@ -234,9 +234,9 @@ fn arb_condition() -> impl Strategy<Value = Value> {
     ];
     let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // A condition on 10.0.0.0/8 makes a policy non-public, but the other networks here are too wide
-    // for that. The caller's address must lie outside 10.0.0.0/8. Otherwise a non-public policy
-    // could allow an anonymous request while public access is blocked.
+    // Of these networks, only 10.0.0.0/8 is narrow enough to make a policy non-public. The caller's
+    // address must lie outside it. Otherwise a non-public policy could allow an anonymous request
+    // while public access is blocked.
     let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
@@ -317,8 +317,8 @@ fn arb_caller() -> impl Strategy<Value = Caller> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A bucket policy's grant to the federated user's own ARN is the one exception. It can give
-    /// the federated user more rights than the user who created it, so the test removes such
+    /// There is one exception. If a bucket policy grants access to a federated user's own ARN, the
+    /// federated user can have more rights than the user who created it. The test removes such
     /// grants.
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {

@@ -7,8 +7,8 @@ const ALLOW_GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resour
 const ALLOW_PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
 const DENY_ALL: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
-/// Builds a bucket policy statement. `principal_element` is a whole JSON field, such as `"Principal": "*"`
-/// or `"NotPrincipal": {...}`.
+/// Builds a bucket policy statement. `principal_element` includes the JSON field name, as in
+/// `"Principal": "*"` or `"NotPrincipal": {...}`.
 fn bucket_statement(effect: &str, principal_element: &str) -> String {
     format!(
         r#"{{"Effect": "{effect}", {principal_element}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
@@ -75,12 +75,12 @@ fn explicit_deny_always_wins() {
     );
 }
 
-/// From AWS's page on policy evaluation logic: permissions are the intersection of the identity
-/// policies, the permissions boundary and the session policies.
+/// According to AWS's documentation of policy evaluation logic, permissions are the intersection of
+/// the identity policies, the permissions boundary and the session policies.
 ///
 /// If there are several session policies, only one of them needs to allow the request. Amazon
-/// Cognito relies on this rule. It gives guests two session policies, one of which allows nothing
-/// but sending metrics.
+/// Cognito relies on this rule. It gives guests two session policies, one of which only allows
+/// sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
@@ -220,8 +220,8 @@ fn boundaries_and_session_policies_restrict_access() {
 }
 
 /// A grant in a bucket policy may bypass the permissions boundary and the session policies,
-/// depending on which principal it names. See "Resource-based policies" on AWS's page on policy
-/// evaluation logic.
+/// depending on which principal it names. See "Resource-based policies" in AWS's documentation of
+/// policy evaluation logic.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, role_session, anonymous) = (
@@ -543,8 +543,9 @@ fn public_status_matches_s3() {
     );
 }
 
-/// From AWS's page on Block Public Access. With `RestrictPublicBuckets`, a public policy still
-/// grants access to the account's own users. A non-public policy is not affected.
+/// The expected decisions come from AWS's documentation of Block Public Access. With
+/// `RestrictPublicBuckets`, a public policy still grants access to the account's own users. A
+/// non-public policy is not affected.
 #[test]
 fn restrict_public_buckets_denies_anonymous_access_under_a_public_policy() {
     let public_statement = bucket_allow_statement(r#""*""#);

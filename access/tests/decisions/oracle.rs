@@ -61,7 +61,7 @@ impl TestRequest {
     }
 
     /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern contains that variable
-    /// and the principal has no name.
+    /// and the principal has no user name.
     fn substitute_username(&self, pattern: &str) -> Option<String> {
         match &self.principal.user_name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),

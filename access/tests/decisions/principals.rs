@@ -1,5 +1,5 @@
 //! Tests that the principals named in a policy are bound to their unique ids when the policy is
-//! stored. Also tests that statements without effect are reported.
+//! stored. Also tests that the policy linter reports statements that have no effect.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;

@@ -36,7 +36,7 @@ pub(super) fn detect_service(parameters: &Parameters) -> Result<AwsService, ApiE
 /// An API call whose signature, if it has one, has been verified.
 #[derive(Clone)]
 pub struct Call {
-    /// For example `CreateUser`.
+    /// The name of the operation, such as `CreateUser`.
     pub operation_name: String,
     pub parameters: Parameters,
     /// The holder of the credentials that signed the call, or `None` for an unsigned call.

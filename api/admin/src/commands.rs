@@ -55,8 +55,8 @@ pub struct PreparedCommand {
     pub start: Box<dyn FnOnce(CallerPermissions, EventSink) -> CommandFuture + Send>,
 }
 
-/// Permissions of the caller that a command checks while it runs. `PreparedCommand::action` has
-/// already been authorized by then.
+/// Permissions of the caller that a command checks while it runs. They are in addition to
+/// `PreparedCommand::action`, which is authorized before the command starts.
 #[derive(Clone, Copy, Debug)]
 pub struct CallerPermissions {
     pub is_root: bool,
@@ -74,7 +74,7 @@ pub enum CommandEvent {
     Notice(String),
     /// A progress line, which replaces the previous one on the client's terminal.
     Progress(String),
-    /// The output as JSON.
+    /// The command's result, as JSON.
     Result(Value),
     /// The last event.
     End(CommandOutcome),

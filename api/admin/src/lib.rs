@@ -117,9 +117,10 @@ impl ApiHandler {
         };
         let has_query_parameter =
             |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
-        // An S3 POST to a virtual-hosted bucket also has the path `/`, but its query names a
-        // subresource, such as `delete`. The query of a form-encoded API call contains no
-        // parameters other than `X-Amz-` signature parameters.
+        // The path `/` alone does not identify an API call, because an S3 POST to a virtual-hosted
+        // bucket has that path too. But the query of such a POST names a subresource, such as
+        // `delete`. The query of a form-encoded API call contains only `X-Amz-` signature
+        // parameters.
         let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))

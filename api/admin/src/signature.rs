@@ -1,5 +1,5 @@
-//! Verifies AWS Signature Version 4 for IAM, STS and admin API calls. The s3s library cannot do
-//! this for us, because it verifies only S3 requests.
+//! Verifies AWS Signature Version 4 for IAM, STS and admin API calls. The s3s crate, which
+//! implements the S3 protocol, verifies only S3 requests.
 //!
 //! The signature is in the `Authorization` header or in the query. It covers the method, path,
 //! query, signed headers and body.

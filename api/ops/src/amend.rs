@@ -8,9 +8,9 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexSuccess};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of attempts to change the attributes. A failed attempt is retried only if
-/// authorization now needs the object's tags or ACL, which can happen if a policy changed during
-/// the attempt. The retry reads the object first.
+/// Maximum number of attempts to change the attributes. A policy may change during an attempt, so
+/// that authorization now needs the tags or ACL of the object. Only then is a failed attempt
+/// retried. The retry reads the object first.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Applies `change` to the given object version, or to the current version if `version` is `None`.
@@ -81,8 +81,7 @@ async fn commit_attribute_change(
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Whether the bucket's versioning is enabled or suspended. `build_command` sets this each time
-    // it runs.
+    // Set by `build_command` on each call. True if the bucket's versioning is enabled or suspended.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);

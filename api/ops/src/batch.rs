@@ -18,7 +18,7 @@ use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Attributes, ObjectKey};
 
 /// Maximum number of objects that a batch opens concurrently. The limit applies only to objects
-/// that need a separate metadata lookup or a call to the key management service.
+/// that need a separate metadata lookup, or whose encryption key must be unwrapped.
 const CONCURRENT_OPENS_MAX: usize = 32;
 /// Approximate maximum size of a window. A window is a run of consecutive objects in the batch,
 /// whose data is fetched together and then sent to the client.
@@ -140,9 +140,9 @@ fn authorize_lookup_result(
         Err(ReadError::Access(_) | ReadError::MetadataUnavailable(_)) => {
             return Some(lookup_result);
         }
-        // Other errors, such as an invalid range, may reveal the object's size, so they need
-        // authorization. Policies may depend on the object's attributes, which these errors do not
-        // carry. The key must therefore be looked up separately.
+        // Other errors, such as an invalid range, may reveal the object's size, so the read must be
+        // authorized first. Policies may depend on the object's attributes, which these errors do
+        // not carry. The key must therefore be looked up separately.
         Err(_) => return None,
     };
     let authorization_result = read.authorize(config, attributes);

@@ -82,8 +82,8 @@ pub async fn create(
     }
     let owner_access_key = owner_for_new_bucket(&config, &identity)?.access_key;
     let created_ms = now_ms();
-    // Prefer `CreateBucket` for default settings. Unlike `CreateBucketWithSettings`, it is
-    // supported at every cluster feature level.
+    // If the settings are the defaults, use `CreateBucket`. Unlike `CreateBucketWithSettings`, it
+    // is supported at every cluster feature level.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
             name,
@@ -224,8 +224,8 @@ async fn ensure_no_objects(
 /// Aborts all multipart uploads. Fails as soon as the bucket is found to contain an object.
 ///
 /// If an upload completes concurrently, DeleteBucket fails, but some other uploads may already have
-/// been aborted. Closing the bucket to writes first would prevent this race. That is not possible,
-/// because a closed bucket also rejects aborts.
+/// been aborted. The bucket cannot be closed first to prevent this race, because a closed bucket
+/// also rejects aborts.
 async fn abort_uploads(
     backend: &dyn Backend,
     access_request: &AccessRequest,

@@ -1,8 +1,7 @@
-//! S3's five kinds of object checksum, and multipart ETags.
+//! The five kinds of S3 object checksum, and multipart ETags.
 //!
-//! Callers compute checksums as the data arrives over any protocol, while it is still in the CPU
-//! cache. Each kind costs one pass over the data, so it is computed only if it was requested or
-//! must be stored.
+//! Callers compute checksums as the data arrives, while it is still in the CPU cache. Each kind
+//! costs one pass over the data, so a kind is computed only if it was requested or must be stored.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
@@ -117,7 +116,7 @@ impl ChecksumHasher {
     }
 }
 
-/// Computes all required checksums of an object or part. The hasher for CRC-64/NVME is `None`,
+/// Computes all required checksums of an object or part. CRC-64/NVME has no hasher (`None`),
 /// because the erasure encoder already computes that checksum.
 pub struct MultiChecksumHasher {
     hashers: Vec<(ChecksumKind, Option<ChecksumHasher>)>,

@@ -1,5 +1,5 @@
-//! Derives IAM policy condition keys from a request's headers and tags. Used for both HTTP and RDMA
-//! requests.
+//! Derives IAM policy condition keys from a request's headers and tags. Both the HTTP API and the
+//! native RDMA protocol use these functions.
 
 use crate::attributes::{
     LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, OBJECT_TAGS_MAX, RETAIN_UNTIL_HEADER,
@@ -53,9 +53,9 @@ const DAY_MS: i128 = 86_400_000;
 /// A policy condition key, and the value that the request gives it.
 pub type ConditionKeyValue = (String, String);
 
-/// Returns the condition keys for a request's headers. `get_header` returns the value of a header,
-/// given its lower-case name. For protocols other than HTTP, `get_header` returns the equivalent
-/// request field.
+/// Returns the condition keys for a request's headers. `get_header` takes a lower-case header name
+/// and returns the header's value. In a protocol without headers, it returns the equivalent request
+/// field.
 pub fn from_headers<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
 ) -> Vec<ConditionKeyValue> {
@@ -149,9 +149,11 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionKeyValue> 
     vec![(key.to_owned(), value)]
 }
 
-/// Returns the `s3:ObjectCreationOperation` condition key. Its value is `true` for operations that
-/// create an object, and `false` for the multipart operations that cannot carry a precondition. A
-/// policy that requires conditional writes can use the key to exempt the latter.
+/// Returns the `s3:ObjectCreationOperation` condition key. The value is `true` for operations that
+/// create an object, and `false` for those that start a multipart upload or upload a part.
+///
+/// Multipart operations with the value `false` cannot carry a precondition. A policy that requires
+/// conditional writes can use this key to exempt them.
 pub fn from_operation(operation_name: &str) -> Vec<ConditionKeyValue> {
     let creates_object = match operation_name {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,

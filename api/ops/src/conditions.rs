@@ -21,8 +21,8 @@ impl ETagMatch {
     }
 }
 
-/// Parses an unquoted ETag, which consists of 32 hexadecimal digits. For a multipart object, they
-/// are followed by `-` and the part count, without leading zeros.
+/// Parses an unquoted ETag: 32 hexadecimal digits. The ETag of a multipart object also has the
+/// suffix `-N`, where N is the part count without leading zeros.
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let parse_part_count = |count_text: &str| {
         count_text

@@ -1,10 +1,11 @@
 //! Server-side copies. The gateway's GET pipeline reads an object or range, and its PUT pipeline
 //! writes it, one erasure-coded stripe at a time.
 //!
-//! A copy cannot just refer to the source's stripes. Each stripe belongs to one metadata group (a
-//! partition of the object index), and the destination may be in another group. The data is
-//! verified when it is read and hashed again when it is written, so the destination's ETag and
-//! checksums are always recomputed.
+//! A copy cannot share the source's stripes. The object index is partitioned into metadata groups,
+//! and each stripe belongs to one group. The destination object may be in a different group.
+//!
+//! The data is verified when it is read, and hashed again when it is written. The destination's
+//! ETag and checksums are therefore always recomputed.
 //!
 //! Each pipeline has its own bounded memory. A copy is the only request that holds memory in one
 //! pipeline while it waits for memory in the other. Two measures prevent a deadlock:
@@ -44,8 +45,7 @@ const COPY_PERMIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The source of a copy.
 #[derive(Clone)]
 pub struct CopySourceSpec {
-    /// The request to authorize for reading the source. It identifies the requester and the source
-    /// bucket.
+    /// Identifies the requester and the source bucket. Used to authorize reading the source.
     pub read_access_request: AccessRequest,
     pub key: ObjectKey,
     /// `None` for the current version.
@@ -76,7 +76,7 @@ impl CopySourceSpec {
 }
 
 /// Returns the access request for a copy that inherits `tags` from its source. Such a copy ignores
-/// the `x-amz-tagging` header, so policy conditions are evaluated against `tags` instead.
+/// the `x-amz-tagging` header, so the tag condition keys are derived from `tags` instead.
 pub fn with_source_tags(
     access_request: &AccessRequest,
     tags: &[(String, String)],
@@ -118,9 +118,10 @@ impl CopyLimiter {
             .ok_or(OpError::Write(WriteError::Overloaded))
     }
 
-    /// Waits for a permit, and then copies the object. `make_target` is called with the source's
-    /// metadata, and returns the destination. Returns the result of the write, and the source's
-    /// version id if it has one.
+    /// Waits for a permit, and then copies the object. `make_target` receives the source's metadata
+    /// and returns the [`CopyTarget`].
+    ///
+    /// Returns the result of the write, and the source's version id if it has one.
     pub async fn copy_with_permit<F>(
         &self,
         backend: &dyn Backend,
@@ -212,7 +213,8 @@ where
     }
 }
 
-/// Adapts a GET pipeline `BodyStream` into a PUT pipeline `Source`.
+/// Adapts the GET pipeline's output (a `BodyStream`) into the PUT pipeline's input (an
+/// `ObjectSource`).
 pub struct RelaySource {
     stream: Box<dyn BodyStream>,
     buffered_bytes: Bytes,
@@ -245,8 +247,8 @@ impl RelaySource {
         self.read_error.map_or(write_error.into(), OpError::Read)
     }
 
-    /// Copies at least the first `prefetch_bytes` bytes to the heap, so that the GET pipeline can
-    /// free the buffers that held them. Copies all the data if there is less.
+    /// Reads at least `prefetch_bytes` bytes into a heap buffer, or all the data if it is shorter.
+    /// The GET pipeline can then free its own buffers for that data.
     async fn prefetch_to_heap(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
         let prefetch_bytes = usize::try_from(self.total_bytes)
             .unwrap_or(usize::MAX)

@@ -31,29 +31,30 @@ use std::time::Instant;
 pub struct GatewayCounters {
     /// Requests by operation and status.
     pub requests: Arc<RequestCounters>,
-    /// Time spent copying request bodies into RDMA-registered memory, and computing the checksums
+    /// Time spent copying request bodies into RDMA-registered memory, and computing any checksums
     /// that the client requested.
     pub receive: StageTimings,
     /// Time spent on erasure coding and checksum computation.
     pub encode: StageTimings,
     /// Time spent on MD5 hashing, mostly on dedicated threads. Each execution of this stage hashes
-    /// several request bodies in parallel, advancing each by one chunk.
+    /// several request bodies in parallel, and advances them all by the same number of bytes.
     pub hash: StageTimings,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
-    /// The sum, over all executions of the `hash` stage, of the bytes hashed per request body.
-    /// `hash_bytes` divided by this value is the average number of bodies hashed in parallel.
+    /// Like `hash_bytes`, but bodies that are hashed in parallel count as one. `hash_bytes` divided
+    /// by this value is therefore the average number of bodies hashed in parallel.
     pub hash_step_bytes: AtomicU64,
     /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed.
     ///
-    /// Small objects are packed together into a shared stripe. For such an object, this is the time
-    /// until it is durable. That includes any wait for the previous shared stripe to be written.
+    /// Small objects are packed together into a shared stripe. For a small object, this stage lasts
+    /// until its shared stripe is durable. That includes any wait for the previous shared stripe to
+    /// be written.
     pub fanout: StageTimings,
     /// Time spent writing stripes that are shared by small objects.
     pub pack: StageTimings,
     /// Time spent on commits to the metadata service.
     pub commit: StageTimings,
-    /// Time spent reading objects' metadata (their manifests) from the metadata service.
+    /// Time spent reading object manifests (their metadata) from the metadata service.
     pub lookup: StageTimings,
     /// Manifest reads that reused the result of an identical concurrent lookup.
     pub coalesced_lookups: AtomicU64,
@@ -65,7 +66,8 @@ pub struct GatewayCounters {
     pub gets: AtomicU64,
     /// Stripe reads that reused the result of a concurrent read of the same bytes.
     pub coalesced_reads: AtomicU64,
-    /// Requests to storage nodes that fetched several ranges at once, on behalf of a batched read.
+    /// Multi-range requests sent to storage nodes, for clients that read many objects in one
+    /// request.
     pub batched_fetches: AtomicU64,
     pub durable_stripes: AtomicU64,
     /// Durable stripes that are shared by several small objects.
@@ -76,8 +78,8 @@ pub struct GatewayCounters {
     pub repacked_objects: AtomicU64,
     /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
-    /// Shards written to a substitute disk, because their assigned disk was unavailable, failed the
-    /// write or was slow.
+    /// Shards written to a substitute disk because their assigned disk was unavailable, was slow or
+    /// returned an error.
     pub substitute_writes: AtomicU64,
     /// Extra shard reads issued because a shard read was slow.
     pub read_hedges: AtomicU64,
@@ -85,12 +87,12 @@ pub struct GatewayCounters {
     pub reconstructing_reads: AtomicU64,
     /// Shards that were missing, damaged or did not match their digest.
     pub bad_shards: AtomicU64,
-    /// Number of direct reads. In a direct read, storage nodes are asked to write the data straight
-    /// into the client's memory.
+    /// Reads in which the gateway asked storage nodes to write the data directly into the client's
+    /// memory.
     pub direct_reads: AtomicU64,
     /// Bytes that nodes wrote directly into clients' memory.
     pub direct_bytes: AtomicU64,
-    /// Bytes of direct reads that the gateway had to send itself, instead of the nodes.
+    /// Bytes of direct reads that the gateway sent itself, because the nodes did not deliver them.
     pub direct_fallback_bytes: AtomicU64,
     /// Chunks of direct reads that a node failed to deliver, or did not deliver in time.
     pub direct_chunk_failures: AtomicU64,
@@ -100,7 +102,7 @@ pub struct GatewayCounters {
     pub cache_hit_bytes: AtomicU64,
     /// Reads that missed the cache and went to the nodes.
     pub cache_misses: AtomicU64,
-    /// Cache entries that were found corrupted in memory, and not served.
+    /// Cache entries that were not served because they had been corrupted in memory.
     pub corrupt_cache_entries: AtomicU64,
     /// Current size of the cache in bytes.
     pub cache_bytes: AtomicU64,
@@ -139,7 +141,8 @@ pub struct GatewayCounters {
 
 impl GatewayCounters {
     /// Returns the name and current value of each exported counter. Names ending in `_nanos` are
-    /// times, and names ending in `_bytes` are sizes; the rest are counts.
+    /// durations, and names ending in `_bytes` are sizes. The rest are counts, including those
+    /// ending in `_times`.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
         let mut named_values = Vec::new();
         let mut add_counter = |name: String, value: &AtomicU64| {
@@ -227,7 +230,7 @@ impl GatewayCounters {
     }
 }
 
-/// Counters for HTTP requests that carry an RDMA token. The token is a header that describes the
+/// Counters for HTTP requests that carry an RDMA token in a header. The token describes the
 /// client's memory, so that the body can be transferred by RDMA.
 #[derive(Debug, Default)]
 pub struct RdmaTokenCounters {
@@ -237,8 +240,8 @@ pub struct RdmaTokenCounters {
     pub gets: AtomicU64,
     /// Bytes transferred in either direction.
     pub bytes: AtomicU64,
-    /// Requests whose token was declined. They got a 501 response, or their body was transferred
-    /// over HTTP.
+    /// Requests whose token the gateway declined. The gateway either responded with 501 or
+    /// transferred the body over HTTP.
     pub declined_requests: AtomicU64,
     pub failed_transfers: AtomicU64,
 }

@@ -12,15 +12,15 @@ use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexSucc
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Maximum number of metadata commands in flight per DeleteObjects request. Concurrency helps
-/// because the metadata service batches commands that arrive together.
+/// because the metadata service commits concurrent commands as one batch.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// An object or version to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteRequest {
     pub key: ObjectKey,
-    /// The version to delete permanently. If `None`, the current object is deleted. In a versioned
-    /// bucket, that only adds a delete marker, and keeps all versions.
+    /// The version to delete permanently. `None` deletes the current object, which in a versioned
+    /// bucket only adds a delete marker.
     pub version: Option<VersionRef>,
     pub conditions: DeleteConditions,
     /// Whether to bypass Object Lock retention in governance mode.
@@ -57,9 +57,9 @@ impl DeleteRequest {
             EventKind::Deleted
         };
         let notification = bucket.notification_for_change(event_kind, &key, deleted_at_ms);
-        // Prefer the simpler `DeleteObject` command, because clusters at every feature level
-        // support it. It can be used only if the bucket is unversioned, no event notification is
-        // due, and the only condition is `conditions.object`.
+        // Prefer the simpler `DeleteObject` command, because every cluster supports it, whatever
+        // its feature level. It requires an unversioned bucket, no event notification, and no
+        // condition other than `conditions.precondition`.
         if notification.is_none()
             && !bucket.is_versioned()
             && has_only_object_precondition
@@ -121,8 +121,8 @@ pub async fn delete_one(
         bypass_governance,
         ..delete_request.clone()
     };
-    // Whether the bucket's versioning is enabled or suspended. `build_command` sets this each time
-    // it runs.
+    // Set by each call of `build_command`. A bucket counts as versioned if its versioning is
+    // enabled or suspended.
     let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);

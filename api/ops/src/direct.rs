@@ -1,19 +1,19 @@
-//! Types for direct reads, shared by the protocol front ends and the gateway's data path. In a
-//! direct read, storage nodes write an object's bytes straight into the client's memory
-//! ([`tenfour_types::direct`]).
+//! Types for direct reads, in which storage nodes write an object's bytes straight into the
+//! client's memory (see [`tenfour_types::direct`]). Both the protocol front ends and the gateway's
+//! data path use these types.
 //!
-//! The requested range is split into chunks. The front end obtains a destination in the client's
-//! memory for each chunk. The data path knows which node holds each chunk, and tells that node to
-//! send it. If a chunk is not delivered, the front end sends it instead. The two sides interact
-//! through [`DirectStripe`](crate::transfer::DirectStripe).
+//! The requested range is split into chunks. For each chunk, the front end obtains a destination in
+//! the client's memory. The data path then tells the node that holds the chunk to send it there. If
+//! the node does not deliver the chunk, the front end sends it instead. The front end and the data
+//! path interact through [`DirectStripe`](crate::transfer::DirectStripe).
 
 use tenfour_rdma::Provider;
 use tenfour_types::direct::DirectReadSupport;
 
 /// Default for [`DirectReadSettings::min_bytes`].
 pub const MIN_BYTES_DEFAULT: u64 = 1 << 20;
-/// Default for [`DirectReadSettings::window_bytes`]. This is five full stripes, which is enough to
-/// keep a 400 Gbit/s port busy for the 1 ms that a disk read takes.
+/// Default for [`DirectReadSettings::window_bytes`]: the data of five full erasure-coded stripes.
+/// That keeps a 400 Gbit/s port busy during a 1 ms disk read.
 pub const WINDOW_BYTES_DEFAULT: u32 = 50 << 20;
 
 /// A gateway's limits for direct reads.
@@ -64,7 +64,7 @@ impl ClientRoute {
         }
     }
 
-    /// Returns those of the node's endpoints that use this route's transport.
+    /// Returns the node's endpoints that use this route's transport.
     pub fn usable_endpoints(
         self,
         node_support: &DirectReadSupport,

@@ -28,8 +28,8 @@ pub fn decode(value: &str) -> Cow<'_, str> {
         let (whitespace, after_whitespace) = split_at_first(rest, |ch| !is_space_or_tab(ch));
         let (token, after_token) = split_at_first(after_whitespace, is_space_or_tab);
         let decoded_word = decode_word(token);
-        // Senders split long text into several encoded words, so drop the whitespace between two
-        // encoded words.
+        // Drop the whitespace between two encoded words. It only separates the pieces of a long
+        // text that the sender has split.
         if !(follows_encoded_word && decoded_word.is_some()) {
             decoded_text.push_str(whitespace);
         }

@@ -12,7 +12,7 @@ use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
 
 const SOURCE_IP_KEY: &str = "aws:SourceIp";
-/// Condition keys that only the gateway may set.
+/// Condition keys that a query cannot override.
 const RESERVED_CONDITION_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
 /// Maximum number of distinct action names that `intern_action` keeps. A limit is needed because
 /// their memory is never freed. Only a few hundred real actions exist.
@@ -30,8 +30,8 @@ pub struct ExplainQuery {
     /// The resource's ARN, such as `arn:aws:s3:::bucket/key`, or `*` if the action has no specific
     /// resource.
     pub resource_arn: String,
-    /// The request's condition keys. `aws:SourceIp` defaults to 127.0.0.1. The time keys cannot be
-    /// set, because the current time is always used.
+    /// The request's condition keys. `aws:SourceIp` defaults to 127.0.0.1. `aws:CurrentTime` and
+    /// `aws:EpochTime` cannot be set, because the current time is always used.
     pub condition_keys: Vec<(String, String)>,
 }
 
@@ -63,7 +63,7 @@ pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
     )))
 }
 
-/// Evaluates the query against one configuration snapshot.
+/// Evaluates the query against a snapshot of the cluster configuration.
 pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, ExplainError> {
     query
         .condition_keys
@@ -149,8 +149,7 @@ fn intern_action(action: &str) -> Option<&'static str> {
     Some(interned_action)
 }
 
-/// Evaluates an action that is not an S3 action, such as `iam:CreateUser`. Only the user's own
-/// policies apply.
+/// Evaluates a non-S3 action, such as `iam:CreateUser`. Only the user's own policies apply.
 fn explain_non_s3_action(
     config: &Config,
     requester: &Requester,

@@ -16,12 +16,12 @@ const STANDARD_HEADERS: [&str; 6] = [
 ];
 /// Prefix of user metadata headers.
 pub const USER_METADATA_PREFIX: &str = "x-amz-meta-";
-/// Maximum total size of user metadata (the S3 limit). Header values count towards it, and so do
-/// header names without `USER_METADATA_PREFIX`.
+/// S3's limit on the total size of user metadata. The total counts each header's name and value,
+/// but not `USER_METADATA_PREFIX`.
 const USER_METADATA_BYTES_MAX: usize = 2 << 10;
 
-/// Whether this request header is stored with an object. That includes the headers that are stored
-/// as attributes, such as tags and retention. `name` must be in lower case.
+/// Whether this request header is stored with an object, either as a header or as an attribute such
+/// as tags or retention. `name` must be in lower case.
 pub fn is_stored(name: &str) -> bool {
     name.starts_with(USER_METADATA_PREFIX)
         || STANDARD_HEADERS.contains(&name)

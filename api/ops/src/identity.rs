@@ -1,8 +1,8 @@
-//! The identity of an object version consists of its version id, modification time, ETag and
-//! checksums. A version keeps its identity when it is copied from another S3 store.
+//! Preserves the identity of an object version that is copied from another S3 store. The identity
+//! consists of the version id, modification time, ETag and checksums.
 //!
-//! Like the object's [attributes](crate::attributes), the identity is passed in the headers of a
-//! PUT or a multipart upload. A write with an identity is committed with
+//! The identity travels in the headers of a PUT or a multipart upload, as the object's
+//! [attributes](crate::attributes) do. Such a write is committed with
 //! [`IndexCommand::InsertCopiedVersion`]. If the key already has a version with the same id, the
 //! write fails with `PreconditionFailed` and changes nothing.
 
@@ -27,8 +27,8 @@ pub struct VersionIdentity {
     /// When the version became noncurrent, in milliseconds since the Unix epoch. 0 if the version
     /// is current or the time is unknown.
     pub replaced_ms: u64,
-    /// The ETag to store instead of the one computed from the data. The original's ETag may differ
-    /// from the computed one, for example if the object is encrypted.
+    /// The original version's ETag, to store instead of the computed one. The two can differ, for
+    /// example if the object is encrypted.
     pub etag: Option<ETag>,
     /// Checksums to store instead of the computed ones. The caller must have verified them.
     pub checksums: Option<Vec<Checksum>>,

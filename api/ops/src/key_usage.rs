@@ -31,8 +31,8 @@ const RECORD_INTERVAL: Duration = Duration::from_mins(15);
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of usage records that are written concurrently.
 const CONCURRENT_WRITES_MAX: usize = 4;
-/// Maximum number of access keys in `next_write_times`. The map is cleared when it is full. Each
-/// access key is then recorded again on its next use.
+/// Maximum number of access keys that the recorder tracks in memory. At this limit it forgets them
+/// all, so the next use of each key is recorded again.
 const TRACKED_KEYS_MAX: usize = 100_000;
 /// The MD5 of an empty body.
 const EMPTY_ETAG: ETag = ETag {

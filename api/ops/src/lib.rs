@@ -6,12 +6,12 @@
 //! the types used in that interface, and [`requester`] authorizes requests.
 //!
 //! Metadata is stored in Raft groups, called metadata groups. Group 0 holds the cluster
-//! configuration (buckets and users), and the other groups hold objects.
+//! configuration (buckets and users). The other groups, called index groups, hold the objects'
+//! metadata.
 //!
-//! Invariant: the configuration that authorizes a request is at least as new as the one in effect
-//! when the request's result was produced. A command or query is therefore authorized again
-//! whenever a newer configuration is seen. [`Backend`] does this for requests to the groups that
-//! hold objects.
+//! Invariant: a result is never authorized against an older configuration than the one in effect
+//! when the result was produced. A command or query is therefore authorized again whenever its
+//! response reveals a newer configuration. [`Backend`] does this for requests to the index groups.
 
 pub mod acls;
 pub mod actions;
@@ -100,7 +100,7 @@ pub trait Backend: Send + Sync + 'static {
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         None
     }
-    /// Returns the configured targets for bucket notifications.
+    /// Returns the configured destinations for bucket notifications, such as webhooks.
     fn event_targets(&self) -> Arc<EventTargets> {
         Arc::default()
     }
@@ -136,9 +136,8 @@ pub trait Backend: Send + Sync + 'static {
     fn config(&self) -> Arc<Config>;
     /// Fetches the latest configuration with a linearizable read.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
-    /// Fails if completing a multipart upload to `key` would exceed a quota on the number of
-    /// objects. Byte quotas are not checked here, because the parts were counted when they were
-    /// uploaded.
+    /// Fails if completing a multipart upload to `_key` would exceed an object count quota. Byte
+    /// quotas are not checked here, because each part was counted when it was uploaded.
     async fn check_quota_for_completion(
         &self,
         _authorizer: &dyn Authorize,
@@ -146,8 +145,8 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), WriteError> {
         Ok(())
     }
-    /// Waits briefly for the clock of the metadata group that holds `key` to reach `_time_ms`.
-    /// Returns `false` if the wait times out.
+    /// Waits briefly until the metadata group that holds `_key` has advanced its clock to
+    /// `_time_ms`. Returns `false` if the wait times out.
     async fn wait_for_cluster_time(
         &self,
         _authorizer: &dyn Authorize,
@@ -172,8 +171,10 @@ pub trait Backend: Send + Sync + 'static {
         range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
     /// Opens the current versions of many objects in one bucket, using batched metadata queries.
-    /// `authorizer` is used only to resolve the bucket. The caller must authorize each key against
-    /// the configuration in the result, as [`batch::open_many`] does for the front ends.
+    ///
+    /// The authorizer is used only to resolve the bucket. The caller must authorize each key
+    /// against the configuration in the returned [`BatchLookup`]. Front ends use
+    /// [`batch::open_many`], which does so.
     async fn look_up_many(
         &self,
         _authorizer: &dyn Authorize,
@@ -190,8 +191,9 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
-    /// Copies the version into this cluster from the store that its bucket is being imported from,
-    /// and waits for the copy. Call it if [`OpenObject::is_from_import_source`] is true.
+    /// For a bucket that is being imported from another S3 store, copies one version into this
+    /// cluster and waits until the copy is done. Call this if [`OpenObject::is_from_import_source`]
+    /// is true.
     async fn ensure_version_imported(
         &self,
         _authorizer: &dyn Authorize,
@@ -210,15 +212,15 @@ pub trait Backend: Send + Sync + 'static {
         build_command: &CommandBuilder<'_>,
     ) -> Result<IndexSuccess, OpError>;
     /// Queries a metadata group. The request is authorized against a configuration that is at least
-    /// as new as the one that the group has seen.
+    /// as new as the group's.
     async fn query(
         &self,
         authorizer: &dyn Authorize,
         group: GroupSelector<'_>,
         build_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// Returns one page of a listing, merged from all metadata groups that hold objects. Also
-    /// returns the newest configuration version that any of those groups has seen.
+    /// Returns one page of a listing, merged from all index groups. Also returns the newest
+    /// configuration version that any of those groups has seen.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// Like `list`, for object versions.
     async fn list_versions(
@@ -262,8 +264,8 @@ pub enum GroupSelector<'a> {
     Id(MetaGroupId),
 }
 
-/// The error of a failed operation. The operation had no effect, unless the error says that the
-/// outcome is unknown.
+/// The error of a failed operation. The operation had no effect, except possibly after an
+/// `OutcomeUnknown` error.
 #[derive(Debug, Clone, Error)]
 pub enum OpError {
     #[error(transparent)]
@@ -289,8 +291,7 @@ pub enum OpError {
     /// its retention.
     #[error("the object version is locked by a retention period or legal hold")]
     Locked,
-    /// The operation needs an object's attributes, but the version is a delete marker, which has
-    /// none.
+    /// The version is a delete marker, so it lacks the attributes that the operation needs.
     #[error("the version is a delete marker")]
     IsDeleteMarker,
     #[error("no such upload")]
@@ -349,11 +350,11 @@ impl From<IndexRejection> for OpError {
             IndexRejection::InvalidPart(part_number) => Self::InvalidPart(part_number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
             IndexRejection::PartTooSmall(part_number) => Self::PartTooSmall(part_number),
-            // DeleteBucket has closed the bucket to writes. Report a temporary error, because the
+            // DeleteBucket has closed the bucket to writes. Report a retryable error, because the
             // bucket is reopened if it turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,
-            // The command was retried after the metadata group had discarded its stored reply. The
-            // command may or may not have been applied.
+            // The command is a retry, and the metadata group has already discarded the reply to the
+            // first attempt. That attempt may or may not have been applied.
             IndexRejection::BelowWatermark => Self::OutcomeUnknown,
             other => Self::Metadata(other.to_string()),
         }

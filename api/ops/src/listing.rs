@@ -11,8 +11,8 @@ use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
-/// Request header that another cluster sends when it lists a bucket in order to import the bucket's
-/// objects. See [`check_import_source`].
+/// Marks a listing request from another cluster that is importing this bucket's objects. See
+/// [`check_import_source`].
 pub const IMPORT_HEADER: &str = "x-tenfour-import";
 /// Maximum number of attempts to read a page. A page may have to be read again if the cluster
 /// configuration (buckets and users) changed during the read.
@@ -59,8 +59,8 @@ pub async fn list_page(
     fetch_authorized_page(backend, access_request, limit, fetch_page).await
 }
 
-/// Lists one page of versions. The listing resumes after the key and version in `start_after`, and
-/// ignores `page_request.start_after`.
+/// Lists one page of versions, starting after the key and version in the `start_after` argument.
+/// The field of the same name in `page_request` is ignored.
 pub async fn list_versions(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -111,9 +111,12 @@ where
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        // Keep the page only if the new configuration still authorizes it for the same bucket, and
-        // no import from another store into this bucket has started or ended. A page that was read
-        // before this gateway knew of an import lacks the keys that exist only in the other store.
+        // Keep the page only if the new configuration still authorizes the listing of the same
+        // bucket.
+        //
+        // Also read the page again if an import from another store has started or ended. During an
+        // import, listings include the keys that exist only in the other store. A page read with
+        // the old configuration may lack them.
         let is_importing = |config: &Config| {
             config
                 .bucket_settings(bucket.id)
@@ -132,9 +135,11 @@ where
     ))
 }
 
-/// Checks that another cluster may import from this bucket. Fails if the bucket is itself importing
-/// from another store, because two buckets that import from each other would forward requests in a
-/// loop. Only listings need this check, because an import lists a key before it reads it.
+/// Checks that another cluster may import from this bucket. Fails if this bucket is itself
+/// importing from another store. Otherwise, two buckets could import from each other and forward
+/// requests in a loop.
+///
+/// Only listings need this check, because an import lists a key before it reads the object.
 pub async fn check_import_source(
     backend: &dyn Backend,
     access_request: &AccessRequest,

@@ -12,7 +12,7 @@ use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ObjectKey;
 use thiserror::Error;
 
-/// Key under which the notification configuration is stored in a bucket's settings.
+/// Name of the document in a bucket's settings that holds the notification configuration.
 pub const DOCUMENT_NAME: &str = "notification";
 /// Maximum number of rules per bucket.
 const RULES_MAX: usize = 100;
@@ -141,9 +141,9 @@ impl NotificationRules {
 
     /// Returns the rule that matches a change to the object `key`.
     ///
-    /// The rules' prefixes and suffixes should be URL-encoded, so they are decoded before the
-    /// comparison. If no rule matches that way, they are compared again without decoding. A filter
-    /// that was written without encoding, such as `c++/`, therefore still produces events.
+    /// S3 expects a rule's prefix and suffix to be URL-encoded, so they are decoded before the
+    /// comparison. If no rule matches, the comparison is repeated without decoding. A prefix that
+    /// the user did not encode, such as `c++/`, therefore still matches.
     pub fn find_matching_rule(
         &self,
         kind: EventKind,
@@ -232,8 +232,8 @@ impl NotificationRule {
     }
 }
 
-/// URL-decodes a rule's prefix or suffix. S3 expects them to be encoded like the keys in event
-/// messages, with `+` for a space. Invalid encodings such as `100%` are taken literally.
+/// URL-decodes a rule's prefix or suffix. As in the object keys in S3 event messages, `+` stands
+/// for a space. An invalid encoding such as `100%` is taken literally.
 fn url_decode_filter(filter: &str) -> Cow<'_, str> {
     let decoded_filter = filter
         .contains(['%', '+'])
@@ -243,7 +243,7 @@ fn url_decode_filter(filter: &str) -> Cow<'_, str> {
         .map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
-/// Whether some event matches both names. Either name may end in the wildcard `*`.
+/// Whether two event names match a common event. Either name may end in the wildcard `*`.
 fn events_overlap(first: &str, second: &str) -> bool {
     let wildcard_covers = |pattern: &str, name: &str| {
         pattern

@@ -1,9 +1,10 @@
 //! Protection against slow clients: an idle timeout and a minimum transfer rate for request bodies.
 //!
-//! A shortage means that other requests are stalled waiting for memory or connections. During a
-//! shortage, slow bodies are aborted sooner, to free their resources. This is called eviction.
+//! A shortage exists while other requests are stalled waiting for memory or connections. During a
+//! shortage, slow bodies are aborted sooner (evicted) to free those resources.
 //!
-//! Only time spent waiting for the client counts, not time spent waiting for storage.
+//! The limits apply only to time spent waiting for the client, not to time spent waiting for
+//! storage.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -22,14 +22,14 @@ use tenfour_types::{
     Attributes, BucketId, EncryptionKind, Manifest, ObjectKey, Scaled as _, VersionId, VersionRef,
 };
 
-/// Once a version is deleted, its tags and ACL can no longer be looked up. The cached ones are
-/// taken as final if they were at most this old when the deletion was noticed. If they were older,
+/// After a version is deleted, its attributes (tags and ACL) can no longer be looked up. The cached
+/// attributes count as final if they are at most this old when the deletion is noticed. Otherwise,
 /// `are_attributes_uncertain` is set.
 const FINAL_ATTRIBUTES_AGE_MAX: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 pub struct PinnedVersion {
-    /// The authorization request with which the handle was opened. It does not include the object's
+    /// The access request that authorized opening the handle. It does not include the object's
     /// attributes, because they can change.
     access_request: AccessRequest,
     pub bucket_id: BucketId,
@@ -41,8 +41,8 @@ pub struct PinnedVersion {
     /// When the lookup that returned `attributes` started. `None` once the version has been
     /// deleted, because its attributes can no longer change.
     last_lookup_started_at: Mutex<Option<Instant>>,
-    /// Whether the version was deleted so long after the last lookup that its tags or ACL may have
-    /// changed in between.
+    /// Whether the version was deleted and `attributes` may be out of date. See
+    /// `FINAL_ATTRIBUTES_AGE_MAX`.
     are_attributes_uncertain: AtomicBool,
     body: Box<dyn PinnedBody>,
 }
@@ -53,8 +53,8 @@ fn needs_customer_key(attributes: &Attributes) -> bool {
 }
 
 impl PinnedVersion {
-    /// Pins `object`, which must have been opened in full with `access_request`. The key of an
-    /// SSE-C object is not kept, so each read must supply it.
+    /// Pins `object`, which must have been opened with `access_request` and without a range. For an
+    /// SSE-C object, the encryption key is not kept, so each read must supply it.
     pub fn new(
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -253,8 +253,10 @@ impl PinnedVersion {
 }
 
 /// Refreshes the tags and ACLs of pinned versions, in batches where possible. All versions must
-/// belong to the same requester. Errors are not returned. If a version's lookup fails,
-/// [`PinnedVersion::needs_attribute_refresh`] remains true for it.
+/// belong to the same requester.
+///
+/// Errors are ignored. If a version's lookup fails, [`PinnedVersion::needs_attribute_refresh`]
+/// remains true for that version.
 pub async fn refresh_attributes_in_batches(
     backend: &dyn Backend,
     mut versions: Vec<&PinnedVersion>,

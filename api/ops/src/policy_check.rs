@@ -6,8 +6,8 @@ use tenfour_access::policy::LintFinding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::Config;
 
-/// Returns the problems found in bucket, inline, managed and trust policies, each with a label that
-/// identifies the policy.
+/// Returns the problems found in all bucket, inline, managed and trust policies. Each problem is
+/// paired with a label that identifies its policy.
 pub fn lint_stored_policies(config: &Config) -> Vec<(String, LintFinding)> {
     let directory = iam_directory(config);
     let mut policy_findings = Vec::new();
@@ -28,8 +28,8 @@ pub fn lint_stored_policies(config: &Config) -> Vec<(String, LintFinding)> {
     policy_findings
 }
 
-/// Finds a bucket policy or trust policy that has an unbound `Deny` for `principal_arn`, and
-/// returns a label that identifies the policy.
+/// Finds a bucket policy or trust policy that has an unbound `Deny` for `principal_arn`. Returns a
+/// label that identifies the policy.
 ///
 /// A `Deny` is unbound if it identifies the principal only by name, not by unique id. It would stop
 /// applying if the principal were renamed.

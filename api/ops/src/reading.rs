@@ -89,8 +89,8 @@ impl ReadRequest {
             .await
     }
 
-    /// Opens an object to read only its metadata. The requested range is ignored unless it is a
-    /// part number.
+    /// Opens an object to read only its metadata. The requested range is ignored unless it selects
+    /// a part by number.
     pub async fn head(
         &self,
         backend: &dyn Backend,
@@ -206,8 +206,8 @@ pub async fn open(
     let mut access_request =
         with_object_attributes_if_needed(backend, access_request, key, version).await?;
     let mut result = backend.get(&*access_request, key, version, range).await;
-    // The bucket's or requester's policies may have changed during the read. If the decision now
-    // depends on the object's attributes, look them up and retry.
+    // The bucket's or requester's policies may have changed during the read. If authorization now
+    // depends on the object's attributes (tags and ACL), look them up and retry.
     if result.is_err() && access_request.needs_object_lookup(&backend.config()) {
         access_request = Cow::Owned(
             with_object_attributes_if_needed(backend, &access_request, key, version)
@@ -259,7 +259,7 @@ pub async fn authorize_before_body(
     result.map(|_| access_request)
 }
 
-/// Returns `access_request`, extended with the permission that its precondition needs. A write or
+/// Returns `access_request`, extended with any permission that `precondition` needs. A write or
 /// delete with `If-Match` reveals the object's ETag, so it also requires `s3:GetObject`.
 pub async fn with_precondition_permission(
     backend: &dyn Backend,
@@ -280,9 +280,8 @@ pub async fn with_precondition_permission(
         None,
     )
     .await?;
-    // The request is authorized again when it commits, and the object cannot be looked up at that
-    // point. A policy added in the meantime may depend on the object's tags, so attach the object's
-    // attributes now.
+    // Attach the object's attributes now, because they cannot be looked up when the request is
+    // authorized again at commit. By then, a new policy may depend on the object's tags.
     Ok(access_request.with_prerequisite(
         get_object_request.with_object_attributes(get_object_request.object_attributes().cloned()),
     ))
@@ -323,8 +322,8 @@ pub(super) async fn with_object_attributes_if_needed<'a>(
     ))
 }
 
-/// Whether `error` must be replaced with `AccessDenied`. That is the case if it reveals that a key
-/// or version is missing, and the requester may not list the bucket's keys or versions.
+/// Whether `error` must be replaced with `AccessDenied`. A requester that may not list the bucket
+/// must not learn that a key or version is missing.
 pub(super) fn must_hide_absence(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -344,8 +343,8 @@ pub(super) fn must_hide_absence(
         } => LIST_VERSIONS,
         _ => return false,
     };
-    // The requester may learn that the key is missing in two cases: it may list the whole bucket,
-    // or it may list with this key as the prefix.
+    // The requester may learn that the key is missing if it may list the whole bucket, or list with
+    // this key as the prefix.
     let bucket_list_request = access_request
         .for_actions(&[list_action], None)
         .with_replaced_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());

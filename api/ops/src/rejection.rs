@@ -2,8 +2,10 @@
 //! message. All protocol front ends share this mapping.
 //!
 //! If it is unknown whether a request took effect, the error is `InternalError` (HTTP 500). S3
-//! clients would retry `ServiceUnavailable` (503) too, but it would wrongly claim that the request
-//! had no effect. If an error has a `retry-after` header, the request had no effect.
+//! clients retry both 500 and `ServiceUnavailable` (503), but a 503 would wrongly claim that the
+//! request had no effect.
+//!
+//! An error with a `retry-after` header always means that the request had no effect.
 
 use crate::OpError;
 use crate::dates::http_date;
@@ -32,8 +34,8 @@ impl Rejection {
     /// Creates an error with S3's standard HTTP status for `code`.
     pub fn new(code: impl Into<Cow<'static, str>>, message: impl Into<Cow<'static, str>>) -> Self {
         let (code, mut message) = (code.into(), message.into());
-        // A message may quote the request. Escape the characters that would make the XML response
-        // unparsable.
+        // The message may quote text from the request. Escape any characters that would make the
+        // XML response unparsable.
         if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {
             message = Cow::Owned(escape_unprintable(&message).into_owned());
         }
@@ -181,8 +183,8 @@ fn outcome_unknown() -> Rejection {
 impl From<KeyError> for Rejection {
     fn from(error: KeyError) -> Self {
         match error {
-            // A missing or wrong master key is not logged here, because the gateway's log and
-            // `tenfour status` already report it to operators.
+            // Do not log a missing or wrong master key here. The gateway already logs it elsewhere,
+            // and `tenfour status` reports it.
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }

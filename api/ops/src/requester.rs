@@ -1,11 +1,11 @@
 //! Requester identity and authorization. Every request, over any protocol, is authorized here.
 //!
 //! `tenfour_access` evaluates the requester's policies, the bucket policy and the ACLs. Users own
-//! the buckets that they create. An owner may perform any action on a bucket unless a policy
-//! explicitly denies it. Root may do everything.
+//! the buckets that they create. An owner may perform any action on the bucket unless a policy
+//! explicitly denies it. The root user may do everything.
 //!
 //! Authorization also checks that the request was signed with the user's current secret key. A
-//! request is therefore denied once that key has been replaced.
+//! request in progress is therefore denied as soon as that key is replaced.
 //!
 //! Each authorization decision is recorded as a *verdict* in the request's *audit trail*, from
 //! which the audit log is written.
@@ -147,9 +147,8 @@ impl RequestContext {
     }
 }
 
-/// Returns the IAM directory (users, groups, roles and their policies) for `config`. It is built
-/// incrementally: the directory of an earlier configuration is updated with the users and IAM
-/// documents that have changed since.
+/// Returns the IAM directory (users, groups, roles and their policies) for `config`. To build it,
+/// the changes since an earlier configuration are applied to that configuration's directory.
 pub fn iam_directory(config: &Config) -> Arc<Directory> {
     config.get_or_derive(|previous_directory: &Arc<Directory>, previous_config| {
         let changed_access_keys = previous_config.users.diff(&config.users);
@@ -240,8 +239,8 @@ impl Requester {
         self
     }
 
-    /// Attaches the temporary credentials' session, taken from a verified session token. The
-    /// session is ignored if it belongs to another access key.
+    /// Attaches the session of temporary credentials, which must come from a verified session
+    /// token. The session is ignored if it belongs to another access key.
     pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
         self.session = session
             .filter(|session| session.access_key == self.access_key)
@@ -307,8 +306,10 @@ impl Requester {
     }
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets. Returns the
-    /// requester's identity. An identity that can own buckets (`Identity::canonical_id` is set) is allowed
-    /// unless a policy denies the action.
+    /// requester's identity.
+    ///
+    /// An identity with a `canonical_id` can own buckets. Such an identity is allowed unless a
+    /// policy denies the action.
     pub fn authorize_account_action(
         &self,
         config: &Config,
@@ -334,9 +335,11 @@ impl Requester {
         }
     }
 
-    /// Authorizes the use of an encryption key, or of a remote S3 store. Only a policy can allow
-    /// this, even for a bucket's owner. Only denials are audited, so that an allowed request is
-    /// logged under its S3 action.
+    /// Authorizes the use of an encryption key or a remote S3 store. This requires a policy that
+    /// allows it, even for a bucket's owner.
+    ///
+    /// Only denials are recorded in the audit trail, so that an allowed request is logged under its
+    /// S3 action.
     pub fn authorize_key_or_remote_use(
         &self,
         config: &Config,

@@ -36,8 +36,8 @@ pub async fn require_object_lock(
             .object_lock
             .is_some())
     };
-    // Object Lock cannot be disabled, so refresh the cached configuration only if it does not show
-    // the feature as enabled.
+    // Once enabled, Object Lock cannot be disabled. The cached configuration therefore needs a
+    // refresh only if it shows Object Lock as disabled.
     if is_object_lock_enabled(&backend.config()) == Ok(true)
         || is_object_lock_enabled(&*backend.refresh_config().await?)?
     {
@@ -50,9 +50,11 @@ pub async fn require_object_lock(
 
 /// Returns the access request to authorize, and whether governance-mode retention is bypassed.
 ///
-/// The bypass applies only if the requester asked for it and has the bypass permission. Otherwise
-/// the request proceeds without it. If the bypass applies, the returned request requires that
-/// permission. It therefore fails if the permission is revoked before the change is committed.
+/// The bypass applies only if the requester asked for it and has `s3:BypassGovernanceRetention`.
+/// Otherwise the request proceeds without the bypass.
+///
+/// If the bypass applies, the returned request requires that permission. The request therefore
+/// fails if the permission is revoked before the commit.
 pub fn resolve_governance_bypass(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -77,8 +79,8 @@ pub async fn set_retention(
     let (access_request, bypass_governance) =
         resolve_governance_bypass(backend, access_request, is_bypass_requested);
     // S3 requires the bypass permission to change GOVERNANCE to COMPLIANCE, because that change
-    // rules out any later bypass. The metadata service accepts any change to a stricter retention,
-    // so the gateway must do this check.
+    // rules out any later bypass. The gateway must check this itself, because the metadata service
+    // accepts any change to a stricter retention.
     if !bypass_governance
         && retention.is_some_and(|new_retention| new_retention.mode == RetentionMode::Compliance)
     {
@@ -117,7 +119,7 @@ pub async fn set_retention(
 ///
 /// Retention is enforced by the metadata service's clock (*cluster time*), which lags behind the
 /// local clock. If the retention has expired by the local clock, this waits for cluster time to
-/// reach the expiry too. Returns `true` if it does.
+/// catch up. Returns `true` if cluster time reaches the expiry.
 pub(super) async fn wait_if_retention_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,

@@ -11,10 +11,12 @@
 //!
 //! The first 9 bytes are the cipher's associated data. The text form is URL-safe base64.
 //!
-//! The cluster has one *session secret*, stored in an IAM document. The token encryption key is
-//! derived from it. Each session's secret key is derived from it and from the session's access key.
-//! Removing or replacing the document therefore revokes all sessions. Changing a user's secret key
-//! revokes that user's sessions.
+//! The cluster has one *session secret*, stored in an IAM document. Two kinds of key are derived
+//! from it: the key that encrypts tokens, and each session's secret key. The latter also depends on
+//! the session's access key.
+//!
+//! Removing or replacing the session secret therefore revokes all sessions. Changing a user's
+//! secret key revokes that user's sessions.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -30,13 +32,13 @@ use zeroize::Zeroizing;
 /// Name of the IAM document that holds the cluster's session secret.
 pub const SESSION_SECRET_DOCUMENT: &str = "sts/key";
 pub const SESSION_ACCESS_KEY_PREFIX: &str = "ASIA";
-/// Maximum length of a token's text form. It keeps request headers within the limits of common
+/// Maximum length of a token's text form. The limit keeps request headers small enough for common
 /// proxies, and lets an RDMA login fit in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
-/// Limits how far a token's configuration version may be ahead of this gateway's. If a token cannot
-/// be decrypted but is slightly ahead, this gateway may not have seen the new session secret yet.
-/// No gateway lags by this many versions, so a token that is further ahead is invalid.
+/// Limits how far a token's configuration version may be ahead of this gateway's. A token that is
+/// slightly ahead may use a new session secret that this gateway has not seen yet. No gateway lags
+/// by this many versions, so an undecryptable token that is further ahead is invalid.
 const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -45,15 +47,15 @@ const AUTH_TAG_BYTES: usize = 16;
 const TOKEN_KEY_KDF_CONTEXT: &str = "tenfour 2026 session tokens v1";
 const SECRET_KEY_KDF_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
 const DIGEST_KEY_KDF_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
-/// Length of the digest of a user's secret key. The digest is 24 characters in base64.
+/// Length of the digest of a user's secret key. It becomes 24 characters in base64.
 const USER_SECRET_DIGEST_BYTES: usize = 18;
-/// Length of a session's secret key. The key is 40 characters in base64, like Amazon's secret keys.
+/// Length of a session's secret key. It becomes 40 characters in base64, like an AWS secret key.
 const SECRET_KEY_BYTES: usize = 30;
 
 /// Why a token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// The token was not issued by this cluster or for this access key, or all sessions were
+    /// The token was issued by another cluster or for another access key, or all sessions have been
     /// revoked.
     #[error(
         "the session token was not issued by this cluster, or does not belong to the access key"
@@ -145,8 +147,8 @@ pub fn verify_token(
     }
 }
 
-/// Whether a session is still valid. It is invalid once the cluster's session secret has changed,
-/// or the secret key of the user who created the session. `secret_key` is the key that signed the
+/// Whether a session is still valid. Changing the cluster's session secret invalidates it. So does
+/// changing the secret key of the user who created it. `secret_key` is the key that signed the
 /// request.
 pub fn is_session_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keyring) = session_keyring(config)
@@ -230,8 +232,9 @@ impl SessionKeyring {
     }
 }
 
-/// Returns the ChaCha20-Poly1305 cipher and nonce that are equivalent to XChaCha20-Poly1305 with
-/// `key` and `nonce`. aws-lc-rs has no XChaCha20-Poly1305. See draft-irtf-cfrg-xchacha, section 2.
+/// Implements XChaCha20-Poly1305, which aws-lc-rs lacks, in terms of ChaCha20-Poly1305. Returns the
+/// ChaCha20-Poly1305 cipher and nonce that are equivalent to `key` and `nonce`. See
+/// draft-irtf-cfrg-xchacha, section 2.
 fn xchacha_cipher_and_nonce(
     key: &[u8; 32],
     nonce: &[u8; NONCE_BYTES],

@@ -43,7 +43,7 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
     };
     let cached_acl = settings.parsed_cache.get_or_init(parse_acl);
     // The cached ACL may name the bucket's previous owner. When a user is deleted, root takes over
-    // its buckets, but their settings and this cache do not change.
+    // that user's buckets. The buckets' settings do not change, so this cache is not invalidated.
     if cached_acl.owner_id == bucket.owner {
         cached_acl
     } else {
@@ -62,7 +62,8 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
     )
 }
 
-/// Returns a description of the grant, in the bucket's or the object's ACL, that allows `action`.
+/// Returns a description of the ACL grant that allows `action`, if any. Checks the bucket's ACL,
+/// and then the object's.
 pub fn find_grant(
     (bucket, settings): (&Bucket, &BucketSettings),
     object_attributes: Option<&Attributes>,

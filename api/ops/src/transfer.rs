@@ -2,8 +2,10 @@
 //! and `get` pipelines.
 //!
 //! In a *direct read*, the storage nodes write an object's data straight into the client's memory,
-//! bypassing the gateway. An *import* copies a bucket from another S3 store (the *import source*)
-//! while the bucket is in use.
+//! bypassing the gateway.
+//!
+//! An *import* copies a bucket from another S3 store (the *import source*) while the bucket is in
+//! use.
 
 use crate::direct::ClientRoute;
 use crate::notification::{DOCUMENT_NAME, NotificationRules, parse_event_target_arn};
@@ -33,8 +35,9 @@ pub trait Authorize: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Returns the name by which the gateway groups waiting requests. The groups are served
-    /// round-robin, so that no user starves the others. Empty for the cluster's internal requests.
+    /// Returns the name of the queue in which this request waits for gateway resources. Each user
+    /// has a queue. The queues are served round-robin, so that no user starves the others. The name
+    /// is empty for the cluster's internal requests.
     fn fair_queue_name(&self) -> &str {
         ""
     }
@@ -147,9 +150,10 @@ impl AuthorizedBucket {
     }
 
     /// Returns the extra parameters for committing a new object: versioning state, attributes and
-    /// event notification. Returns `None` if the bucket is unversioned, and the object has no
-    /// attributes and raises no event. Cluster feature level 2 has none of these features, so there
-    /// the result is always `None`.
+    /// event notification.
+    ///
+    /// Returns `None` for a plain object, which is in an unversioned bucket, has no attributes and
+    /// raises no event. At cluster feature level 2, every object is plain.
     pub fn new_version_params(
         &self,
         key: &ObjectKey,
@@ -208,24 +212,24 @@ pub enum AccessError {
     /// how much.
     #[error("{0}")]
     QuotaExceeded(String),
-    /// An import from another store into the bucket is in progress. The request needs data that has
-    /// not been imported yet, and the other store cannot supply it now.
+    /// The bucket is being imported. The request needs data that has not been copied yet, and the
+    /// import source cannot supply it now.
     #[error(
         "the bucket is being imported, and the requested data could not be fetched from the import source: {0}"
     )]
     ImportSourceUnavailable(String),
 }
 
-/// The body of an incoming object. While the body is read, the implementation computes the
-/// checksums that the client asked for. The MD5 is an exception. The PUT pipeline computes it,
-/// because hashing many objects in parallel is faster.
+/// The body of an incoming object. As the body is read, the implementation computes the checksums
+/// that the client asked for, except the MD5. The PUT pipeline computes the MD5, because it is
+/// faster to hash many objects in parallel.
 #[async_trait::async_trait]
 pub trait ObjectSource: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
-    /// Whether [`Source::size`] is exact. If not, `size` returns an upper bound at first, and the
-    /// exact size by the time the last byte is read. If the body is empty, the size is exact once
-    /// [`Source::wait_for_data`] has returned.
+    /// Whether [`ObjectSource::size`] is exact. If not, `size` returns an upper bound at first, and
+    /// the exact size by the time the last byte is read. For an empty body, the size is exact once
+    /// [`ObjectSource::wait_for_data`] has returned.
     fn is_size_exact(&self) -> bool {
         true
     }
@@ -240,9 +244,9 @@ pub trait ObjectSource: Send {
     fn wants_md5(&self) -> bool {
         false
     }
-    /// Whether the PUT pipeline must compute the CRC-64/NVME. For an unencrypted object, it is
+    /// Whether the PUT pipeline must compute the CRC-64/NVME. For an unencrypted object, the CRC is
     /// derived from the block checksums that the erasure encoder computes anyway. For an encrypted
-    /// object, it takes an extra pass over the data.
+    /// object, computing it takes an extra pass over the data.
     fn wants_crc64(&self) -> bool {
         true
     }
@@ -256,19 +260,18 @@ pub trait ObjectSource: Send {
         None
     }
     /// Verifies the values that the client declared: length, Content-MD5, `x-amz-checksum-*`,
-    /// signed payload hash and trailers. Called once, after exactly [`Source::size`] bytes have
-    /// been read. Nothing is committed if verification fails.
+    /// signed payload hash and trailers. Called once, after exactly [`ObjectSource::size`] bytes
+    /// have been read. Nothing is committed if verification fails.
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError>;
 }
 
-/// Digests that the consumer of a [`ObjectSource`] has computed.
+/// Digests that the consumer of an [`ObjectSource`] has computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ComputedDigests {
     pub etag: ETag,
-    /// Always set if [`Source::wants_md5`] is true.
+    /// Always set if [`ObjectSource::wants_md5`] is true.
     pub md5: Option<[u8; 16]>,
-    /// Derived from the block checksums that the erasure encoder computes. Always set if
-    /// [`Source::wants_crc64`] is true.
+    /// Always set if [`ObjectSource::wants_crc64`] is true.
     pub crc64: Option<u64>,
 }
 
@@ -393,15 +396,15 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub body: B,
 }
 
-/// Placeholder for `Manifest::version` in an object that is read from the import source, because it
-/// has not been imported yet. No real command has this id.
+/// The `Manifest::version` of an object that has not been imported yet, and so is read from the
+/// import source. No real command has this id.
 pub const IMPORT_SOURCE_COMMAND_ID: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
 };
 
 impl<B> OpenObject<B> {
-    /// Whether the object has not been imported yet, and is read from the import's source.
+    /// Whether the object has not been imported yet, and is read from the import source.
     pub fn is_from_import_source(&self) -> bool {
         self.manifest.version == IMPORT_SOURCE_COMMAND_ID
     }
@@ -433,8 +436,8 @@ impl<B: BodyStream + 'static> OpenObject<B> {
 
 /// The result of [`Backend::look_up_many`](crate::Backend::look_up_many).
 pub struct BatchLookup {
-    /// The configuration to authorize the keys against. It is at least as new as the one that each
-    /// queried metadata group had when it responded.
+    /// The configuration to authorize the keys against. It is at least as new as the configuration
+    /// of every metadata group that responded to the lookup.
     pub config: Arc<Config>,
     /// One result per key, in request order. `None` if the key was not looked up, so the caller
     /// must read it separately.
@@ -442,7 +445,7 @@ pub struct BatchLookup {
 }
 
 impl BatchLookup {
-    /// Returns a lookup in which none of `key_count` keys was looked up.
+    /// Returns a result in which all `key_count` keys were skipped.
     pub fn skipped(config: Arc<Config>, key_count: usize) -> Self {
         let open_results = (0..key_count).map(|_| None).collect();
         Self {
@@ -458,7 +461,7 @@ pub trait BodyStream: Send {
     /// Supplies the data key of an encrypted object. Must be called before the first read.
     fn set_data_key(&mut self, _: DataKey) {}
     /// Lets a backend downcast a body to its concrete type in
-    /// [`Backend::prefetch`](crate::Backend::prefetch_bodies).
+    /// [`Backend::prefetch_bodies`](crate::Backend::prefetch_bodies).
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
         None
     }
@@ -474,9 +477,11 @@ pub trait BodyStream: Send {
     async fn next_direct_stripe(&mut self) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
         Ok(None)
     }
-    /// Converts the body of a whole object into a [`PinnedBody`]. Nothing must have been read yet.
-    /// Returns `None` if the backend cannot pin versions. If `_keeps_key` is true, the pinned body
-    /// keeps the data key, so its readers need not call `set_data_key`.
+    /// Converts the body of a whole object into a [`PinnedBody`]. Must be called before the first
+    /// read. Returns `None` if the backend cannot pin versions.
+    ///
+    /// If `_keeps_key` is true, the pinned body keeps the data key, so its readers need not call
+    /// `set_data_key`.
     fn into_pinned(self: Box<Self>, _keeps_key: bool) -> Option<Box<dyn PinnedBody>> {
         None
     }
@@ -490,24 +495,26 @@ pub trait PinnedBody: Send + Sync {
     fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, TransportSet);
 }
 
-/// One step of a direct read. It covers the requested bytes of one stripe, or fewer if the read's
-/// limit on bytes in flight requires it.
+/// One step of a direct read, which covers the requested bytes of one erasure-coded stripe. It
+/// covers fewer bytes if they would exceed the limit on bytes in flight.
 #[async_trait::async_trait]
 pub trait DirectStripe: Send + Sync {
-    /// Returns the chunks, each of which is stored on one node. They are adjacent and in order.
+    /// Returns the chunks of this step, adjacent and in order. Each chunk is stored on one node.
     fn chunks(&self) -> &[Chunk];
 
     /// Returns what the client needs to connect to the node that holds this chunk.
     fn node_connection_details(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>>;
 
-    /// Instructs the nodes to write chunks into the client's memory. `destinations` and the result
-    /// have one entry per chunk. A chunk without a destination is skipped. Returns the digest of
-    /// each chunk that arrived. The caller must send the other chunks itself.
+    /// Instructs the nodes to write chunks into the client's memory. `destinations` has one entry
+    /// per chunk, and a chunk without a destination is skipped. The result also has one entry per
+    /// chunk: its digest if it arrived, and otherwise `None`. The caller must send the missing
+    /// chunks itself.
     ///
     /// With a [`direct::Destination::Connection`], a slow node may still write after this call
-    /// returns. The client must therefore revoke the node's access to that memory. With a
-    /// [`direct::Destination::DcTarget`], the node's permission to write is time-limited, and this
-    /// call waits until it has expired.
+    /// returns. The client must therefore revoke the node's access to that memory.
+    ///
+    /// With a [`direct::Destination::DcTarget`], the node's permission to write is time-limited.
+    /// This call waits until the permission has expired.
     async fn deliver(
         &self,
         destinations: &[Option<direct::Destination>],
@@ -545,7 +552,7 @@ pub enum WriteError {
     InsufficientFeatureLevel(String),
     #[error("the object exceeds the maximum size of a single PUT")]
     TooLarge,
-    /// Not all 14 shards can be made durable at the moment.
+    /// Not all of a stripe's 14 shards can be made durable at the moment.
     #[error("not enough disks are responding to store all 14 shards: {0}")]
     DisksUnavailable(String),
     /// Too many disks are full. The message lists them.

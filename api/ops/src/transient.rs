@@ -1,6 +1,6 @@
-//! Transient checksums, which are verified against the client's value but not stored. They cover
-//! the algorithms that newer S3 clients may choose: MD5, SHA-512 and three XXHash variants. For the
-//! checksums that are stored, see [`super::checksum`].
+//! Transient checksums, which are verified against the client's value but not stored. Newer S3
+//! clients may choose these algorithms: MD5, SHA-512 and three XXHash variants. For the checksums
+//! that are stored, see [`super::checksum`].
 
 use crate::transfer::SourceError;
 use aws_lc_rs::digest::{Context, SHA512};

@@ -1,6 +1,6 @@
 //! Tracks which transports (RDMA verbs, shared memory, TCP) a request used between the gateway and
-//! the storage nodes. They are reported in a response header, a log field and counters. A
-//! [`Provider`] identifies one transport.
+//! the storage nodes. The transports are reported in a response header, in the log and in counters.
+//! A [`Provider`] identifies one transport.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

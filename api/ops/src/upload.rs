@@ -41,9 +41,9 @@ pub async fn create(
         .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
     let last_command_id = Mutex::new(None);
     let created_ms = now_ms();
-    // Record the initiator even if the bucket has ACLs disabled, because the initiator is allowed
-    // to list the parts and abort the upload. It is stored as the future object's owner. With ACLs
-    // disabled, that owner attribute is dropped when the upload completes.
+    // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
+    // parts and abort the upload. The initiator is stored in the owner attribute of the future
+    // object. If ACLs are disabled, that attribute is dropped when the upload completes.
     let initiator_id = access_request
         .writer(&backend.config())
         .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
@@ -160,9 +160,9 @@ pub fn initiator_id_from_headers(headers: &Headers) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns the checksum algorithm that a part must use, so that the object's checksum can be
-/// derived from its parts. Fails if `requested_kind` differs from the algorithm chosen when the
-/// upload was created.
+/// Returns the checksum algorithm that a part must use. All parts use the upload's algorithm, so
+/// that the object's checksum can be derived from theirs. Fails if `requested_kind` differs from
+/// the algorithm chosen when the upload was created.
 pub fn part_checksum_kind(
     upload: &UploadView,
     requested_kind: Option<ChecksumKind>,
@@ -496,8 +496,9 @@ fn derive_object_checksum(
     }
 }
 
-/// Builds a dummy manifest for completing an upload that was not found. It only serves to get the
-/// original result if the upload is already complete. The metadata service never stores it.
+/// Builds a placeholder manifest for completing an upload that was not found. If the upload is
+/// already complete, the command then returns the original result. The metadata service never
+/// stores this manifest.
 fn placeholder_manifest(upload: UploadId, completion: &CompleteUploadRequest) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {

@@ -1,5 +1,5 @@
 //! ListMultipartUploads. Uploads are spread over several metadata groups (Raft groups). This module
-//! merges them, ordered by key and upload id.
+//! merges the groups' listings, ordered by key and upload id.
 
 use crate::requester::AccessRequest;
 use crate::transfer::AuthorizedBucket;
@@ -40,7 +40,8 @@ pub async fn list(
 ) -> Result<UploadsPage, OpError> {
     let limit = request.limit.min(LIST_KEYS_MAX as u32) as usize;
     let mut page = UploadsPage::default();
-    // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
+    // If the `start_after` key is under a common prefix, skip that prefix, because an earlier page
+    // returned it.
     let marker_common_prefix = request
         .start_after
         .as_ref()
@@ -90,8 +91,8 @@ pub async fn list(
     }
 }
 
-/// Returns a marker that sorts after nearly all keys with this prefix. The exceptions are keys in
-/// which U+10FFFF follows the prefix. `list` skips those one by one.
+/// Returns a `start_after` position that sorts after nearly all keys with this prefix. The
+/// exceptions are keys in which U+10FFFF follows the prefix. `list` skips those one by one.
 fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }

@@ -1,5 +1,5 @@
 //! Refreshes the gateway's cached cluster configuration when a request has an unknown access key.
-//! The configuration includes the users, and this one may have just been created.
+//! The key may belong to a user who was created after the configuration was cached.
 //!
 //! Anyone can send unknown access keys, so the refresh queries to the metadata service are
 //! coalesced and rate-limited.

@@ -4,10 +4,13 @@
 //! - Push: the client writes the body in chunks with RDMA WRITEs.
 //! - Pull: the gateway fetches the body from the client's memory with RDMA READs.
 //!
-//! In every mode the data ends up in gateway memory that the client can no longer change. For a
-//! WRITE, the gateway gives the client access to a buffer (a *grant*), and revokes (*seals*) the
-//! grant before it uses the data. A READ makes a private copy. The data is then copied once into
-//! the PUT pipeline's buffer, and hashed there.
+//! In every mode, the data ends up in gateway memory that the client can no longer change:
+//!
+//! - For a WRITE, the gateway gives the client access to a buffer (a *grant*). It revokes (*seals*)
+//!   the grant before using the data.
+//! - A READ makes a private copy.
+//!
+//! The data is then copied once into the PUT pipeline's buffer, and hashed there.
 //!
 //! Invariant: `finish` succeeds only if all of these hold:
 //!
@@ -91,8 +94,8 @@ pub(super) struct IncomingBody<'a> {
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
     checksum_hashers: Option<MultiChecksumHasher>,
-    /// `None` if the client's `body_digest` is a CRC-64 rather than BLAKE3. The PUT pipeline
-    /// derives that CRC from its block checksums.
+    /// `None` if the client's `body_digest` is a CRC-64 rather than a BLAKE3 hash. The PUT pipeline
+    /// supplies that CRC, so no hasher is needed here.
     blake3_hasher: Option<blake3::Hasher>,
     expected_digests: ExpectedDigests,
 }
@@ -200,8 +203,8 @@ impl<'a> IncomingBody<'a> {
     /// sending the rejection.
     ///
     /// After a rejection, both sides revoke access to their memory. The gateway does so when it
-    /// drops the body, and the client when it receives the rejection. Revoking access during a
-    /// transfer would break the connection and fail all its other requests.
+    /// drops the body, and the client does so when it receives the rejection. Revoking access
+    /// during a transfer would break the connection, and fail all other requests on it.
     pub(super) async fn drain_transfers(&mut self) {
         let drain_future = async {
             match &mut self.transfer {
@@ -234,8 +237,9 @@ impl PushTransfer<'_> {
             else {
                 return Ok(());
             };
-            // Zero the buffer. Otherwise a client could skip the write, and test guesses about the
-            // buffer's previous contents by declaring their digests.
+            // Zero the buffer, so that its previous contents cannot leak. Otherwise a client could
+            // skip the RDMA WRITE, declare the digest of a guess, and learn whether the guess was
+            // right.
             buffer.fill(0);
             let to_truncated_error = |_| SourceError::Truncated;
             let grant =

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a sequence number is consumed exactly when its message is posted. A send first waits
 //! for space in the send queue. It then posts the message and consumes the number, with no await in
-//! between. A cancelled send has therefore either posted its message or consumed no number.
+//! between. A cancelled send has therefore done either both or neither.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};

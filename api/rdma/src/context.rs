@@ -1,5 +1,5 @@
-//! The state that requests use: per server, per session and per request. A session is one logged-in
-//! client connection.
+//! The RDMA server's state at three levels: per server, per session and per request. A session is
+//! one logged-in client connection.
 //!
 //! Invariant: each request gets exactly one response, from [`SessionContext::finish_request`]. After that,
 //! the client may reuse the request's id.
@@ -50,8 +50,8 @@ pub(super) struct SessionContext {
     pub(super) requester: Requester,
     pub(super) sender: MessageSender,
     pub(super) allocator: ClientAllocator,
-    /// Whether the client may use CRC-64 data digests instead of BLAKE3. The gateway announces this
-    /// in its greeting message.
+    /// Whether the client may use CRC-64 data digests instead of BLAKE3. The gateway tells the
+    /// client this in its greeting message.
     pub(super) accepts_crc64: bool,
     /// Set if the client may use direct reads, in which storage nodes write straight into its
     /// memory.
@@ -66,8 +66,8 @@ pub(super) struct SessionContext {
     pub(super) user_connection: UserConnection,
 }
 
-/// The request slot in which a request arrived. A slot is a gateway buffer to which the client was
-/// given write access in advance.
+/// A request slot that holds a request. A slot is a gateway buffer that the client may write
+/// requests into with RDMA WRITE.
 pub(super) struct OccupiedSlot {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
@@ -84,7 +84,7 @@ pub(super) struct RequestState {
     pub(super) item_body: Option<Frozen>,
     /// The SSE-C key for the object.
     pub(super) customer_key: Option<CustomerKey>,
-    /// The transports that carried the request's shards.
+    /// The transports that carried the object's shards to or from the storage nodes.
     pub(super) transports: TransportSet,
     pub(super) started_at: Instant,
     pub(super) audit: AuditInfo,
@@ -118,8 +118,8 @@ impl RequestState {
         }
     }
 
-    /// Switches this state from one item of a batch to the item at `item_index`. `item_context`
-    /// holds the new item's authorization decisions, or is `None` if that item is invalid.
+    /// Reuses this state for the batch item at `item_index`. `item_context` holds that item's
+    /// authorization decisions, or is `None` if the item is invalid.
     pub(super) fn switch_to_item(
         &mut self,
         item_index: usize,
@@ -237,9 +237,9 @@ impl SessionContext {
                     .write_then_send(source, destination, &reply)
                     .await
                 {
-                    // A buffer from the shared pool counts against the user's memory quota, so keep
-                    // its permit until the WRITE completes. A shared-memory (`shm`) client has its
-                    // own pool, whose buffers need no permit.
+                    // A buffer from the gateway's common pool counts against the user's memory
+                    // quota, so keep its permit until the WRITE completes. A shared-memory (`shm`)
+                    // client has its own pool, whose buffers need no permit.
                     Ok(completion) if permit.is_some() => completion.await,
                     Ok(_) => Ok(()),
                     Err(error) => Err(error),
@@ -274,8 +274,8 @@ impl SessionContext {
         }
     }
 
-    /// Writes the audit record. The RDMA protocol has no HTTP status. The record has status 200 on
-    /// success, and only an error code on failure.
+    /// Writes the audit record. The RDMA protocol has no HTTP status, so a success is logged with
+    /// status 200. A failure is logged with an error code and no status.
     fn write_audit_record(
         &self,
         RequestState {

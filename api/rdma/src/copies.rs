@@ -1,10 +1,10 @@
 //! In-memory copies of objects for which a client has opened a handle. Clients read a copy without
-//! involving the gateway's CPU (*one-sided reads*). There is one copy per user and object version,
-//! and it exists as long as a handle uses it.
+//! involving the gateway's CPU (*one-sided reads*). There is one copy per user and object version.
+//! It exists as long as a handle uses it.
 //!
 //! The gateway does not see one-sided reads, so it cannot evict the least recently used copy. It
-//! evicts for fairness instead. A user loses a copy only if that user holds more memory than the
-//! requester would hold with its new copy.
+//! evicts for fairness instead. A user's copy is evicted only if that user holds more memory than
+//! the requesting user would hold after the load.
 //!
 //! Invariant: a copy's memory holds the verified plaintext of one object version, and is never
 //! reused for anything else.
@@ -31,9 +31,9 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of copies. Each needs a file descriptor, a memory mapping and possibly an RDMA
 /// registration.
 const COPIES_MAX: u64 = 1024;
-/// How long a handle's RDMA read grants stay valid after the handle has lost access to a copy. The
-/// delay lets READs in flight finish. A READ that arrives after its grant is revoked breaks the
-/// client's connection.
+/// Delay before the RDMA read grants are revoked when a handle loses access to a copy. The delay
+/// lets READs in flight finish. A READ that arrives after its grant is revoked breaks the client's
+/// connection.
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that `get_or_reserve` waits for other copies to release their memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,14 +49,14 @@ struct CopyKey {
 
 pub(super) struct ObjectCopies {
     capacity_bytes: u64,
-    /// The RDMA memory pool that the client connections use. Copies are registered with it, so that
-    /// those connections can be granted access.
+    /// The RDMA memory pool of the client connections. A copy must be registered with this pool
+    /// before those connections can be granted access to it.
     pool: Pool,
     counters: Arc<HandleCounters>,
     /// Never holds more than `COPIES_MAX` live copies.
     copies_by_key: Mutex<BTreeMap<CopyKey, Weak<ObjectCopy>>>,
-    /// Number of dropped `CopyLease`s whose grants are still in their grace period. Their copies'
-    /// memory may be released soon.
+    /// Number of dropped `CopyLease`s that are still waiting out `GRANT_GRACE_PERIOD`. Their
+    /// copies' memory may be released soon.
     pending_revocation_count: AtomicUsize,
 }
 
@@ -172,9 +172,11 @@ impl ObjectCopies {
         Some(copy)
     }
 
-    /// Evicts the largest copy of the user who holds the most memory. Does nothing if an earlier
-    /// eviction is still in progress. Also does nothing if that user holds no more than `requesting_user`
-    /// would after adding `needed_bytes`.
+    /// Evicts the largest copy of the user who holds the most memory. Does nothing in either of
+    /// these cases:
+    ///
+    /// - An earlier eviction is still in progress.
+    /// - That user holds no more than `requesting_user` would after adding `needed_bytes`.
     ///
     /// Returns whether any eviction is now in progress.
     fn evict_from_largest_user(&self, requesting_user: &str, needed_bytes: u64) -> bool {

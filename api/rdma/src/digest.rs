@@ -10,7 +10,7 @@ pub(super) enum Digester {
     /// The CRC of the data so far.
     Crc64(u64),
     /// The CRC that was stored with the object. Using it saves a pass over the data, and detects
-    /// corruption anywhere since the PUT.
+    /// any corruption since the PUT.
     StoredCrc64(u64),
 }
 

@@ -2,8 +2,8 @@
 //! (see `tenfour_ops::direct`). This module loops over a read's stripes, and limits the number of
 //! bytes in flight to one client (the *window*).
 //!
-//! The `send` module uses it for the native RDMA protocol. The `token` module uses it for HTTP
-//! requests whose data goes to an RDMA dynamically connected (DC) target.
+//! The `send` module uses this module for the native RDMA protocol. The `token` module uses it for
+//! HTTP requests whose data is sent over the RDMA dynamically connected (DC) transport.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -47,8 +47,9 @@ impl DirectSession {
                 ticket: backend.issue_direct_read_ticket(rand::random(), expires_s)?,
                 min_bytes: settings.min_bytes,
             },
-            // The client must reach the nodes over the same transport as the gateway. The digest
-            // algorithm and the decision not to encrypt were based on that transport.
+            // The client must reach the nodes over the transport that it uses to reach the gateway.
+            // The choice of digest algorithm, and the decision not to encrypt, were based on that
+            // transport.
             route: ClientRoute::NodeListener(connection.provider()),
             window_permits: Semaphore::new(settings.window_bytes as usize),
             announced_nodes: Mutex::default(),

@@ -34,7 +34,7 @@ pub(super) enum FollowUpKind {
     Parts,
     ListingCredit,
     ReadItems,
-    /// The items of a `PutMany`, and then the notice that their bodies were written.
+    /// Accepts the items of a `PutMany`, and then the notice that their bodies were written.
     WriteItems,
     DirectReadGrants,
 }

@@ -1,7 +1,8 @@
 //! Per-user limits on object handles. A handle keeps one object version readable (*pins* it), even
 //! if the version is deleted. The limits apply to the number of handles on this gateway, and to the
-//! total size of the pinned versions. The usage is reported to the metadata service for `tenfour
-//! status`.
+//! total size of the pinned versions.
+//!
+//! The gateway reports handle usage to the metadata service, so that `tenfour status` can show it.
 
 use parking_lot::Mutex;
 use std::cmp::Reverse;

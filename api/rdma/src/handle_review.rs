@@ -6,7 +6,8 @@
 //!
 //! A handle is *loaded* if the client can read an in-memory copy of its object with one-sided RDMA
 //! READs. The gateway does not see those reads, so it periodically reauthorizes (*reviews*) all
-//! loaded handles. A handle that cannot be reviewed in time loses access to its copy.
+//! loaded handles. If a handle cannot be reviewed in time, the gateway *withdraws* its access to
+//! the copy.
 
 use crate::context::SessionContext;
 use crate::handle_table::{HandleEntry, no_such_handle_error};
@@ -24,14 +25,14 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-/// Interval between reviews. Also the maximum age of the cached tags and ACL that a request is
-/// authorized against.
+/// Interval between reviews. It is also the maximum age of the cached tags and ACL used to
+/// authorize a request.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(400);
 /// Timeout for looking up the tags and ACLs of all loaded handles. The sum of this timeout,
 /// `REVIEW_INTERVAL` and `GRANT_GRACE_PERIOD` must not exceed a second.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);
-/// Number of handles that are authorized before yielding to the runtime. Also the number that
-/// `review_unloaded_handles` reviews per interval.
+/// Number of handles to authorize before yielding to the runtime. `review_unloaded_handles` also
+/// reviews this many per interval.
 const HANDLES_PER_PAGE: usize = 1024;
 
 impl SessionContext {
@@ -64,7 +65,7 @@ impl SessionContext {
     }
 
     /// Closes handles whose user has lost read permission, and withdraws access to evicted copies.
-    /// Never returns. Runs three separate loops, so that none delays another.
+    /// Never returns. The work is split into three concurrent loops, so that none delays another.
     pub(super) async fn review_handles(
         self: Arc<Self>,
         mut config_updates: watch::Receiver<Arc<Config>>,
@@ -113,14 +114,14 @@ impl SessionContext {
     /// Reviews one page of handles in each interval. This closes idle handles whose user has lost
     /// read permission.
     ///
-    /// The review also keeps the cached tags and ACLs fresh. That matters when a version is
-    /// deleted: they can then no longer be looked up, and only the cached values remain.
+    /// The review also keeps the cached tags and ACLs fresh. Once a version is deleted, they can no
+    /// longer be looked up, so authorization then relies on the cached values.
     async fn review_unloaded_handles(self: &Arc<Self>) {
         let (mut cursor_id, mut round_end_id) = (0, 0);
         loop {
             self.handles.wait_until_not_empty().await;
-            // `review_loaded_handles` refreshes the loaded handles during this pause, so they need
-            // no second lookup here.
+            // Use the time before the sleep as the freshness cutoff. `review_loaded_handles`
+            // refreshes the loaded handles during the sleep, so they need no second lookup here.
             let paused_at = Instant::now();
             sleep(REVIEW_INTERVAL).await;
             // A round (one pass over the table) covers only the handles that were open at its
@@ -138,8 +139,8 @@ impl SessionContext {
         }
     }
 
-    /// Refreshes the cached tags and ACLs of the handles' objects. Skips an object if its
-    /// authorization does not depend on them, or if they were looked up after `fresh_since`.
+    /// Refreshes the cached tags and ACLs of the handles' objects. Skips an object if they were
+    /// looked up after `fresh_since`, or if its authorization does not depend on them.
     async fn refresh_attributes(
         &self,
         handles: &[HandleEntry],

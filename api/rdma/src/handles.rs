@@ -1,7 +1,9 @@
 //! Opens object handles. A handle pins one object version, so that the client can read it
-//! repeatedly. This module also *loads* a handle's object into gateway memory, where the client
-//! reads it with one-sided RDMA READs. Other reads through a handle are served by the `objects`
-//! module, like any GET.
+//! repeatedly.
+//!
+//! This module also *loads* a handle's object into gateway memory, where the client reads it with
+//! one-sided RDMA READs. All other reads through a handle are served by the `objects` module, like
+//! any GET.
 
 use crate::context::{RequestState, SessionContext};
 use crate::copies::{CopyLease, one_sided_unavailable_error};
@@ -26,8 +28,8 @@ use tenfour_types::native::{
 };
 use tenfour_types::{Headers, ObjectKey};
 
-/// Rejects the selectors `?open` and `?handle=ID` on an operation that would ignore them, such as a
-/// delete. A selector is a suffix of the request's bucket name.
+/// A selector is a suffix of the request's bucket name. Rejects the selectors `?open` and
+/// `?handle=ID` on an operation that would ignore them, such as a delete.
 pub(super) fn validate_selector(
     selector: VersionSelector<'_>,
     operation: &Operation,
@@ -76,8 +78,8 @@ impl SessionContext {
         let key = object_key(key)?;
         let read_request = build_read_request(read, selector, state.customer_key.take())?;
         let mut outcome = read_request.get(backend, access, &key).await?;
-        // The bucket is being imported from another S3 store, and this object has not been copied
-        // yet. Only a version that this cluster stores can be pinned, so import it first.
+        // Only a version that this cluster stores can be pinned. If the bucket is being imported
+        // from another S3 store and this object has not been copied yet, copy it first.
         if let ReadOutcome::Open(_, object) = &outcome
             && object.is_from_import_source()
         {
@@ -113,8 +115,8 @@ impl SessionContext {
         let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
         let version = Arc::new(version);
         let handle_id = self.handles.insert(version.clone(), charge);
-        // Authorize again. A configuration change triggers a check of all open handles, and that
-        // check may have run just before this handle was inserted.
+        // Authorize again. After a configuration change, all open handles are reauthorized. That
+        // pass may have run just before this handle was inserted, and so missed it.
         if !version.is_still_authorized(backend) {
             self.handles.remove(handle_id);
             return Err(OpError::from(AccessError::Denied).into());
@@ -129,8 +131,8 @@ impl SessionContext {
         })
     }
 
-    /// Closes a handle as soon as the request arrives, so that the handle does not leak if the
-    /// request is rejected because of overload.
+    /// If the request is a `Close`, closes its handle as soon as the request arrives. The handle
+    /// then does not leak if the request is later rejected because of overload.
     pub(super) fn close_handle_if_requested(&self, request: &Request) {
         if let Operation::Handle(HandleOperation::Close) = request.operation
             && let (_, VersionSelector::Handle(handle_id)) =

@@ -1,16 +1,21 @@
 //! The server for S3 over RDMA. Its native protocol is defined in `tenfour_types::native` and
 //! `docs/PROTOCOL.md`.
 //!
-//! Start at [`RdmaServer`] in `server`, which accepts connections and limits their memory. `login`
-//! authenticates a connection. `session` dispatches the connection's concurrent requests to
-//! `objects`, `batch`, `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP
-//! front end does. `body` receives the data of a PUT, and `send` sends the data of a GET.
+//! Start at [`RdmaServer`] in the `server` module, which accepts connections and limits their
+//! memory. The other main modules are:
 //!
-//! `handles` lets a client keep an object version open for repeated reads. `copies` holds in-memory
-//! copies of such objects, which clients read with one-sided RDMA READs.
+//! - `login`: authentication of a connection.
+//! - `session`: dispatch of a connection's concurrent requests.
+//! - `objects`, `batch`, `uploads`, `listing` and `buckets`: request handlers. Like the HTTP front
+//!   end, they call [`tenfour_ops`].
+//! - `body`: receiving the data of a PUT.
+//! - `send`: sending the data of a GET.
 //!
-//! [`token`] implements a second mode, in which requests arrive over HTTP and only their bodies use
-//! RDMA.
+//! The `handles` module lets a client keep an object version open for repeated reads. The `copies`
+//! module holds in-memory copies of such objects, which clients read with one-sided RDMA READs.
+//!
+//! The [`token`] module implements a second mode, in which requests arrive over HTTP and only their
+//! bodies use RDMA.
 //!
 //! Invariants:
 //!
@@ -71,8 +76,8 @@ pub struct RdmaConfig {
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
     /// Size in bytes of the private buffer pool of each shared-memory (`shm`) client; 8 MiB by
-    /// default. The pools count against `memory_bytes`. Clients cannot share a pool, because a
-    /// client can read all of a pool that it has mapped.
+    /// default. The pools count against `memory_bytes`. Each client needs its own pool, because it
+    /// maps the whole pool and can read all of it.
     pub shm_client_pool_bytes: usize,
     /// Maximum number of connections; 512 by default.
     pub max_connections: usize,
@@ -86,8 +91,8 @@ pub struct RdmaConfig {
     /// is on another host and supports encryption. Other connections are encrypted only if the
     /// client requests it.
     pub encryption: WireEncryption,
-    /// Whether `verbs` and `tcp` clients may protect data with a CRC instead of BLAKE3, as `shm`
-    /// clients do. A CRC detects corruption but not tampering. Off by default.
+    /// Whether `verbs` and `tcp` clients may protect data with a CRC instead of BLAKE3. `shm`
+    /// clients always may. A CRC detects corruption but not tampering. Off by default.
     pub trusts_network: bool,
     /// Timeouts and other settings of the RDMA transport.
     pub tunables: Tunables,

@@ -1,6 +1,6 @@
 //! Streams object and version listings to an RDMA client, page by page. Flow control is
-//! credit-based. The client sends credits in follow-up messages, and each message of entries uses
-//! up one credit.
+//! credit-based. Each message of entries uses up one credit, and the client sends more credits in
+//! follow-up messages.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -180,8 +180,8 @@ pub(super) fn invalid_continuation_token_error() -> Rejection {
     )
 }
 
-/// Builds the continuation token for the page that starts after `version` of `key`. The token has
-/// the form `<version-id-marker> <key-marker>`, using S3's markers. The first part may be empty.
+/// Builds the continuation token for the page that starts after `version` of `key`. The token is
+/// S3's `version-id-marker`, a space, and S3's `key-marker`. The version part may be empty.
 fn encode_version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
         Some(VersionRef::Id(id)) => format!("{} {key}", id.to_listing_marker()),

@@ -1,8 +1,8 @@
 //! Authenticates an RDMA client before any of its requests is served. The client sends a *proof*
 //! that it knows its secret key (see `tenfour_types::native::login`).
 //!
-//! A failed login does not reveal why it failed, not even by its timing. An unknown user and a
-//! wrong proof cost the gateway the same work, including a refresh of the cached users.
+//! A failed login does not reveal why it failed, not even by its timing. The gateway does the same
+//! work for an unknown user as for a wrong proof, including a refresh of its cached users.
 //!
 //! The only exception is expired temporary credentials. The client is told of the expiry, but only
 //! after it has proved that it knows their secret key.
@@ -76,8 +76,8 @@ impl Authenticator {
     }
 
     /// Runs the login. Returns the authenticated client, and the keys that authenticate the
-    /// connection's later messages. `greetings` holds the messages exchanged during connection
-    /// setup: the client's, then the gateway's.
+    /// connection's later messages. `greetings` holds the client's and the gateway's connection
+    /// setup messages, in that order.
     pub(super) async fn authenticate(
         &self,
         connection: &Connection,

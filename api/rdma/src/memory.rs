@@ -1,15 +1,15 @@
 //! RDMA-registered memory for transfers with clients. Clients on the `tcp` and `verbs` transports
-//! share one pool. Each shared-memory (`shm`) client gets a private pool.
+//! use one *shared pool*. Each shared-memory (`shm`) client gets a *private pool*.
 //!
 //! Over `tcp` and `verbs`, a client can access only the buffers granted to it. An `shm` client maps
 //! the whole pool, so that pool must hold no other client's data.
 //!
 //! The pools together never exceed the memory budget. If the server has both `shm` and other
-//! listeners, half of the budget is for the private pools. One user may hold at most half of the
-//! shared pool.
+//! listeners, half of the budget is reserved for the private pools. One user may hold at most half
+//! of the shared pool.
 //!
-//! To avoid deadlock, **a request never waits for more memory while it holds memory** that it can
-//! release only by making progress.
+//! To avoid deadlock, **a request never waits for more memory while it holds memory**, if releasing
+//! that memory requires the request to make progress.
 
 use crate::RdmaConfig;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ pub(super) struct MemoryExhausted;
 
 /// Manages the registered memory that an RDMA server gives to its clients.
 pub(super) struct ClientMemoryManager {
-    /// The RDMA domain that accepts all connections. `tcp` and `verbs` clients share its pool.
+    /// The RDMA domain that accepts all connections. A domain is a registered memory pool and the
+    /// connections that use it. `tcp` and `verbs` clients share this domain's pool.
     pub(super) shared_domain: Domain,
     private_pool_bytes: usize,
     max_private_pools: usize,

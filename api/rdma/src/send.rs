@@ -32,12 +32,12 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 impl SessionContext {
-    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest, and the
-    /// last RDMA WRITE, which has not been posted yet. The caller must post it together with the
-    /// response.
+    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest and the
+    /// last RDMA WRITE. That WRITE has not been posted yet; the caller must post it together with
+    /// the response.
     ///
-    /// A direct read sends the client one digest per chunk. In that case the returned digest is all
-    /// zeros, and there is no WRITE.
+    /// A direct read sends the client one digest per chunk instead. In that case the returned
+    /// digest is all zeros, and there is no WRITE.
     pub(crate) async fn send_body(
         &self,
         body: &mut dyn BodyStream,
@@ -113,9 +113,9 @@ struct DirectRead<'a> {
     context: &'a SessionContext,
     session: &'a DirectSession,
     request_id: u32,
-    /// Receives the client's grants. Locked from the time an `Assign` message is sent until its
-    /// grants arrive. So only one `Assign` is outstanding at a time, and grants need not identify
-    /// the `Assign` that they respond to.
+    /// Receives the client's grants. The lock is held from sending an `Assign` message until its
+    /// grants arrive. Only one `Assign` is therefore outstanding at a time, and grants need not say
+    /// which one they respond to.
     follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
     digest_kind: DigestKind,
     range_bytes: u64,
@@ -187,8 +187,8 @@ impl DirectRead<'_> {
         .await
     }
 
-    /// Sends the client the endpoints of the stripe's nodes, unless they were already sent in this
-    /// session.
+    /// Sends the client the endpoints of the nodes that hold the stripe's chunks. Skips endpoints
+    /// that were already sent in this session.
     async fn announce_nodes(&self, stripe: &dyn DirectStripe) -> Result<(), Rejection> {
         let mut announced_nodes = self.session.announced_nodes.lock().await;
         for (index, chunk) in stripe.chunks().iter().enumerate() {
@@ -206,7 +206,8 @@ impl DirectRead<'_> {
         Ok(())
     }
 
-    /// Tells the client who will send each chunk, and waits for one write grant per chunk.
+    /// Tells the client whether a node or the gateway will send each chunk, and waits for one write
+    /// grant per chunk.
     async fn request_grants(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
         let chunk_lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
         let mut follow_ups = self.follow_ups.lock().await;
@@ -235,8 +236,8 @@ impl DirectRead<'_> {
         Ok(grants)
     }
 
-    /// Writes one chunk to `destination` and returns its digest. Uses up `unsent_data` first, then
-    /// reads from `chunk_stream`. Data beyond the chunk is left in `unsent_data`.
+    /// Writes one chunk to `destination` and returns its digest. Takes the data from `unsent_data`
+    /// first, and then from `chunk_stream`. Any data beyond the chunk is left in `unsent_data`.
     async fn write_chunk_from_gateway(
         &self,
         chunk_stream: &mut dyn BodyStream,

@@ -150,8 +150,8 @@ impl RdmaServer {
         self.run_boxed(Box::pin(shutdown_signal))
     }
 
-    /// Not generic, and returns a boxed future. The server's code is therefore compiled once in
-    /// this crate, instead of in each caller.
+    /// This function is not generic and returns a boxed future, so that the server's code is
+    /// compiled once in this crate instead of in each caller.
     #[inline(never)]
     fn run_boxed(self, shutdown_signal: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(self.run_until(shutdown_signal))

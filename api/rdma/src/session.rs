@@ -2,12 +2,14 @@
 //! until the connection ends.
 //!
 //! One task receives the client's frames, which are authenticated and numbered messages. It spawns
-//! a task per request, and each of those sends its own response. A request arrives as an ordinary
-//! message, or as an RDMA WRITE into a *request slot*. That is a gateway buffer to which the client
-//! was given write access in advance. Any further messages for the same request are *follow-ups*.
+//! a task per request, and each request task sends its own response.
 //!
-//! A frame that is out of sequence or violates the protocol comes from an impostor or a faulty
-//! client. It ends the session without a response.
+//! A request arrives as an ordinary message, or as an RDMA WRITE into a *request slot*. A slot is a
+//! gateway buffer to which the client was given write access in advance. Any further messages for
+//! the same request are *follow-ups*.
+//!
+//! A frame that is out of sequence or violates the protocol can only come from an impostor or a
+//! faulty client. Such a frame ends the session without a response.
 
 use crate::channel::MessageSender;
 use crate::context::{FinalWrite, OccupiedSlot, RequestState, ServerState, SessionContext};
@@ -84,8 +86,8 @@ fn connection_condition_keys(connection: &Connection) -> Vec<(String, String)> {
             .ok()
             .map(|peer| peer.ip().to_canonical())
     };
-    // If the address is unknown, use a value that is not an IP address. That fails closed: an
-    // `Allow` conditioned on the source IP does not apply, and a `Deny` does.
+    // If the address is unknown, use a value that is not an IP address. Policies then fail closed:
+    // an `Allow` with a source IP condition does not apply, and a `Deny` with one does.
     let source_ip =
         source_ip.map_or_else(|| "unknown".to_owned(), |source_ip| source_ip.to_string());
     vec![
@@ -228,8 +230,8 @@ impl ClientSession {
                     Err(error) if error.is_panic() => Err(SessionEndReason::HandlerPanicked),
                     _ => Ok(()),
                 },
-                // Check the credentials against the backend's current configuration. The one in the
-                // watch channel may be older than the one that this session logged in with.
+                // Check the credentials against the backend's current configuration. The
+                // configuration in `config_updates` may predate this session's login.
                 Ok(()) = config_updates.changed() => {
                     config_updates.mark_unchanged();
                     self.check_credentials_still_valid(&self.context.server.backend.config())

@@ -1,6 +1,6 @@
 //! A session's request slots. A slot is a gateway buffer into which the client may write a small
-//! request and its body, by RDMA WRITE. A *grant* gives the client write access to one slot for one
-//! request. *Sealing* the slot revokes that access.
+//! request and its body, using RDMA WRITE. A *grant* gives the client write access to one slot for
+//! one request. *Sealing* the slot revokes that access.
 //!
 //! A slot is granted, written by the client, sealed, and then read by the request handler. It is
 //! then granted again under a new remote key, which is sent with the response.
@@ -22,8 +22,8 @@ pub(super) struct RequestSlots {
 }
 
 impl RequestSlots {
-    /// Creates a session's slots and grants them to the client. Creates only as many as spare
-    /// memory allows, which may be none.
+    /// Creates a session's slots and grants them to the client. The number of slots depends on the
+    /// spare memory, and may be zero.
     pub(super) fn create_and_grant(
         connection: Connection,
         allocator: &ClientAllocator,

@@ -20,8 +20,8 @@ use tenfour_types::native::{
 use tenfour_types::{Checksum, ChecksumKind, Headers, Scaled, UploadId};
 use tokio::time::timeout;
 
-/// Maximum number of CompleteUpload requests per connection that may be receiving their part lists
-/// at once.
+/// A long part list arrives in several messages. This limits how many CompleteUpload requests of
+/// one connection may be waiting for such follow-up messages at once.
 pub(super) const CONCURRENT_PART_LISTS_MAX: usize = 4;
 
 /// The parameters of CompleteUpload, except for the parts.

@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_PER_USER_MAX: usize = 1024;
-/// Interval between checks of whether the gateway's cached configuration has changed. The cache
-/// itself is refreshed every `CONFIG_REFRESH_INTERVAL`.
+/// Interval between checks for a change in the gateway's cached configuration. The cache itself is
+/// refreshed every `CONFIG_REFRESH_INTERVAL`.
 ///
-/// Revoking credentials must end their sessions within one second, so the sum of the two intervals
-/// must stay well below that.
+/// A session must end within one second after its credentials are revoked. The sum of the two
+/// intervals must therefore stay well below one second.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CONFIG_REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -62,7 +62,8 @@ impl ConnectedUsers {
         }
     }
 
-    /// Registers a connection of a user; `None` if the user has too many.
+    /// Registers a new connection of `user`. Returns `None` if the user has reached the connection
+    /// limit.
     pub(super) fn register_connection(&self, user: &str) -> Option<UserConnection> {
         let mut limits_by_user = self.limits_by_user.lock();
         let user_limits = match limits_by_user.get(user).and_then(Weak::upgrade) {
@@ -88,9 +89,9 @@ impl ConnectedUsers {
 
 /// Notifies sessions of each new configuration version.
 ///
-/// The metadata service normally pushes updates to the gateway's cache within milliseconds. But the
-/// gateway's metadata replica sends none while it is cut off by a network partition. The cache is
-/// therefore also refreshed explicitly while clients are connected.
+/// A metadata replica normally pushes updates to the gateway's cache within milliseconds. A network
+/// partition can stop these pushes, so this task also refreshes the cache explicitly while clients
+/// are connected.
 pub(super) async fn watch_config(
     backend: Arc<dyn Backend>,
     config_sender: watch::Sender<Arc<Config>>,

@@ -10,8 +10,8 @@ use tenfour_ops::transfer::ReadError;
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
 use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 
-/// Writes a GET's data into the client's memory. The data is copied once into buffers of registered
-/// memory (chunks), and hashed there. Each chunk is sent with one RDMA WRITE.
+/// Writes a GET's data into the client's memory, in chunks. Each chunk is hashed as it is copied
+/// into a buffer of registered memory, and is then sent with one RDMA WRITE.
 pub(crate) struct ClientMemoryWriter<'a> {
     session: &'a SessionContext,
     destination: Option<Remote>,
@@ -87,9 +87,9 @@ impl<'a> ClientMemoryWriter<'a> {
         Ok(())
     }
 
-    /// Allocates a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs
-    /// to complete. Waits for other requests to free memory only when this GET has no WRITE in
-    /// flight.
+    /// Allocates a buffer for the next chunk. If no buffer is free, waits for one of this GET's
+    /// WRITEs to complete and release its buffer. Only a GET with no WRITE in flight waits for
+    /// other requests to free memory.
     async fn allocate_chunk(&mut self) -> Result<OutgoingChunk, Rejection> {
         let chunk_len = usize::try_from(self.remaining_bytes())
             .unwrap_or(usize::MAX)
@@ -159,8 +159,8 @@ impl<'a> ClientMemoryWriter<'a> {
         }
     }
 
-    /// Returns the digest of all data, and the WRITE of the last chunk, which has not been posted
-    /// yet. The caller must post it together with the response.
+    /// Returns the digest of all data, and the WRITE for the last chunk. That WRITE has not been
+    /// posted yet. The caller must post it together with the response.
     pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last_chunk = self.current_chunk.take();
         let destination = last_chunk

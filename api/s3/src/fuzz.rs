@@ -26,8 +26,8 @@ use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{decode_continuation_token, encode_continuation_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
-/// Number of leading bytes of a `chunked` input that are split points. A split point is an offset
-/// at which the rest of the input is cut into HTTP body frames.
+/// The first bytes of an input for the `chunked` fuzz target are split points, and the rest is the
+/// body. A split point is an offset at which the body is cut into HTTP body frames.
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET_KEY: &str = "secret";
@@ -335,7 +335,7 @@ pub fn form(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that XML normalisation is idempotent.
+/// Checks that XML normalization is idempotent.
 pub fn xml(bytes: &[u8]) -> bool {
     let Ok(normalized_xml) = normalize(bytes) else {
         return false;

@@ -54,7 +54,7 @@ pub struct HttpConfig {
     /// path-style. If this is unset, all requests are path-style.
     ///
     /// A path-style request is rejected if its host name begins with a bucket's name, because the
-    /// client probably meant it as virtual-hosted.
+    /// client probably intended a virtual-hosted request.
     pub domain: Option<String>,
     /// The kinds of request that may use SigV2; by default, only presigned URLs and browser
     /// forms.

@@ -1,6 +1,7 @@
 //! Measures single-core AES-256-GCM throughput in two ways: with the gateway's own encryption code,
-//! and with `openssl speed`. A stripe is the unit of erasure coding. The gateway encrypts it in
-//! chunks called packages.
+//! and with `openssl speed`.
+//!
+//! The gateway encrypts each stripe (the unit of erasure coding) in chunks called packages.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;

@@ -43,8 +43,8 @@ pub struct EncryptionArguments {
     /// Requests in flight.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Number of rounds. Each round runs PUTs for one second and GETs for one second, on both
-    /// buckets and over each transport.
+    /// Number of rounds. For each bucket and transport, a round runs PUTs for one second and GETs
+    /// for one second.
     #[arg(long, value_name = "COUNT", default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Also write the results to this file, as JSON.
@@ -58,8 +58,8 @@ struct BucketLoad {
     workers: Vec<Worker>,
 }
 
-/// Results of one operation over one transport. Each round has two measurements: first for the
-/// unencrypted bucket, then for the encrypted one.
+/// Results of one operation over one transport. Each round has a pair of measurements, ordered as
+/// `[unencrypted, encrypted]`.
 struct OperationResults {
     operation: Operation,
     transport_name: String,
@@ -215,8 +215,8 @@ async fn run_both_loads(
 }
 
 impl BucketLoad {
-    /// Creates the load and runs one untimed round of PUTs. That round sets up connections and
-    /// memory, and stores the objects that the GETs will read.
+    /// Creates the load and runs PUTs once without timing them. Those PUTs set up connections and
+    /// memory, and store the objects that the GETs will read.
     async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
         let objects = ObjectSet::new(
             format!("bench/encryption/{}", arguments.size),

@@ -8,7 +8,8 @@ use serde::Serialize;
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
-/// Medians over the rounds. If OpenSSL is not installed, the values that depend on it are `None`.
+/// The benchmark's results, as medians over the rounds. If OpenSSL is not installed, the values
+/// that depend on it are `None`.
 #[derive(Serialize)]
 pub(super) struct EncryptionReport {
     object_bytes: u64,
@@ -19,9 +20,12 @@ pub(super) struct EncryptionReport {
     rows: Vec<ReportRow>,
 }
 
-/// One row of the report. Times are gateway CPU time per operation. `added_ms` is the extra time
-/// that encryption costs. `openssl_ms` is the time that OpenSSL needs to encrypt one object.
-/// `added_by_openssl` is the ratio of the two.
+/// One row of the report. The `_ms` fields are CPU time per operation.
+///
+/// - `plain_ms` and `encrypted_ms` are the gateway's time for each bucket.
+/// - `added_ms` is the extra time that encryption costs.
+/// - `openssl_ms` is the time that OpenSSL needs to encrypt one object.
+/// - `added_by_openssl` is `added_ms` divided by `openssl_ms`.
 #[derive(Serialize)]
 struct ReportRow {
     operation: &'static str,
@@ -226,7 +230,7 @@ mod tests {
     #[test]
     fn differences_and_ratios_are_taken_within_a_round() {
         // The machine is twice as slow in the second round. In the third, noise affects only the
-        // plaintext load.
+        // unencrypted load.
         let plain_and_encrypted_ms = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
         let measurements_by_round = plain_and_encrypted_ms.map(|(plain_ms, encrypted_ms)| {
             [

@@ -81,7 +81,7 @@ struct BenchSession {
     connection: Connection,
     peer_process: Child,
     source_buffer: Frozen,
-    /// The peer's memory regions: `(writable, readable)`.
+    /// The peer's memory regions that this process may access: `(writable, readable)`.
     peer_regions: (Remote, Remote),
     /// The grant that lets the peer write to this process's buffer. Dropping it revokes that
     /// access.
@@ -216,7 +216,7 @@ impl BenchSession {
     }
 }
 
-/// Measures operations per second, with `queue_depth` operations in flight.
+/// Measures operations per second, with the driver's full queue depth in flight.
 async fn measure_throughput(duration: Duration, driver: &mut OperationDriver) -> Result<f64> {
     let start_time = Instant::now();
     let mut operation_count = 0;

@@ -1,5 +1,5 @@
 //! The peer process of `tenfour bench fabric`, which responds to the measuring process. It echoes
-//! messages and WRITEs with immediate data. On request, it also creates a grant, which is a
+//! messages, and also echoes WRITEs that carry immediate data. On request, it creates a grant: a
 //! revocable permission to access one of its buffers remotely.
 //!
 //! First, each process sends a setup message that describes its writable memory region. The peer's
@@ -120,8 +120,8 @@ struct Peer {
     echo_payload_buffer: Frozen,
     /// The measuring process's region, which this peer may write to.
     measuring_process_region: Remote,
-    /// The grant created for the last `GRANT_REQUEST`, until the measuring process has written to
-    /// its buffer.
+    /// The grant created for the last `GRANT_REQUEST`. Kept until the measuring process has written
+    /// to the granted buffer.
     pending_grant: Option<Grant>,
 }
 

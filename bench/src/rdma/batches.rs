@@ -12,14 +12,14 @@ use tenfour_report::units::ByteSize;
 
 const BATCHED_OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
 const BATCHES_IN_FLIGHT: usize = 2;
-/// The goals in `CPU_RATIO_GOALS` are checked only with this batch size and this concurrency of the
-/// single-object GETs.
+/// The goals in `CPU_RATIO_GOALS` apply only to runs with these two settings: the batch size, and
+/// the concurrency of the single-object GETs.
 const GOAL_BATCH_SIZE_AND_CONCURRENCY: (u16, usize) = (256, 16);
 /// Performance goals for batched GETs, as pairs of an object size in bytes and a maximum ratio. The
 /// ratio is the server CPU time per object in a batch, divided by that of a single-object GET.
 const CPU_RATIO_GOALS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
 
-/// Returns the size of the buffers that all batches in flight need together.
+/// Returns the total buffer size needed by all batches in flight.
 pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
     let sizes = arguments
         .sizes
@@ -30,7 +30,7 @@ pub(super) fn batch_buffer_bytes(arguments: &RdmaArguments) -> usize {
 }
 
 /// Measures `operations` in batches. The returned rows count a whole batch as one operation.
-/// Batched GETs read `objects`, as the single-object GETs do.
+/// Batched GETs read the existing `objects`. Batched PUTs write to separate keys.
 pub(super) async fn measure_batches(
     bench: &BenchContext<'_>,
     operations: &[Operation],
@@ -63,8 +63,8 @@ pub(super) async fn measure_batches(
     Ok(rows)
 }
 
-/// Compares batched requests with single-object requests (the `single_` fields). All rates and CPU
-/// times are per object.
+/// Compares batched requests with single-object requests. Fields that start with `single_` describe
+/// the single-object requests. All rates and CPU times are per object.
 #[derive(Serialize)]
 pub(super) struct BatchComparison {
     operation: &'static str,

@@ -45,7 +45,7 @@ pub struct RdmaArguments {
         default_value = "4KiB,1MiB"
     )]
     sizes: Vec<ByteSize>,
-    /// Concurrent requests. HTTP uses one connection per request; the native protocol sends all
+    /// Concurrent requests. HTTP uses one connection for each concurrent request. RDMA sends all
     /// requests over one connection.
     #[arg(
         long,
@@ -54,7 +54,7 @@ pub struct RdmaArguments {
         default_value = "1,16"
     )]
     concurrency: Vec<usize>,
-    /// Duration of the PUT and of the GET measurement for each transport, in seconds.
+    /// Duration of each PUT or GET measurement on each transport, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 6)]
     seconds: u64,
     /// Number of time slices that --seconds is split into. The transports take turns, one slice at
@@ -65,14 +65,14 @@ pub struct RdmaArguments {
     /// read twice to fill the gateway's cache.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
-    /// Measure random range reads of one object of this size, such as 256MiB, through an SDK object
-    /// handle. --sizes then sets the range lengths. The handle is measured both with requests to
-    /// the gateway and with one-sided reads of the gateway's memory. Both are compared with HTTP
+    /// Measure random range reads of one object of this size, such as 256MiB. --sizes then sets the
+    /// range lengths. The object is opened with the SDK and read in two ways: with requests to the
+    /// gateway, and with one-sided RDMA reads of the gateway's memory. Both are compared with HTTP
     /// and memcpy.
     #[arg(long, value_name = "SIZE", conflicts_with = "set")]
     open: Option<ByteSize>,
-    /// Number of objects per batch; 0 disables the batch measurements. Objects of up to 256KiB are
-    /// also measured in batches, and compared with single-object requests at the highest
+    /// Number of objects per batch request; 0 disables the batch measurements. Only objects of up
+    /// to 256KiB are batched. The results are compared with single-object requests at the highest
     /// --concurrency.
     #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u16).range(..=1024))]
     batch: u16,
@@ -87,7 +87,8 @@ impl RdmaArguments {
     }
 }
 
-/// The result of one workload on one transport. It becomes one row of the results table.
+/// The result of one workload on one transport. A workload is a combination of operation, object
+/// size and concurrency.
 struct ResultRow {
     transport_name: String,
     operation: Operation,
@@ -204,8 +205,8 @@ async fn connect_transports(
         .max(batches::batch_buffer_bytes(arguments).div_ceil(max_concurrency));
     for endpoint in &gateway.rdma_endpoints {
         let initial_transport_count = transports.len();
-        // Over TCP, try both plaintext and encrypted connections. One may fail: older gateways
-        // cannot encrypt, and some gateways reject plaintext.
+        // Over TCP, try both plaintext and encrypted connections. It is enough if one succeeds,
+        // because older gateways cannot encrypt, and some gateways reject plaintext.
         let encryption_modes = match endpoint.provider() {
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
@@ -389,8 +390,8 @@ impl ResultRow {
         )
     }
 
-    /// Gateway CPU microseconds per operation, if gateways are measured separately from other
-    /// servers.
+    /// Gateway CPU microseconds per operation. `None` unless the gateways are measured separately
+    /// from the other servers.
     fn gateway_cpu_us(&self) -> Option<f64> {
         self.measurement
             .server_cpu_by_role

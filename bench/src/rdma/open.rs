@@ -1,5 +1,6 @@
 //! `tenfour bench rdma --open`: reads random ranges of one object through an SDK `ObjectHandle`.
-//! Compares that with a `memcpy` of the same ranges, and with cached GETs over HTTP.
+//! Compares that with a `memcpy` of the same ranges, and with HTTP GETs served from the gateway's
+//! cache.
 //!
 //! The ranges start at unaligned offsets. Before timing starts, some reads are compared with the
 //! content that was stored. The timed reads are checked only by the SDK's own validation.
@@ -31,7 +32,8 @@ const LOCAL_READS_PER_SAMPLE: u64 = 16;
 pub(super) struct RangeReadConfig<'a> {
     pub(super) object_size: ByteSize,
     pub(super) range_sizes: &'a [ByteSize],
-    /// Number of concurrent reads, for the methods that send requests.
+    /// Number of concurrent reads when each read is a request to the gateway. `memcpy` and
+    /// one-sided reads run one at a time.
     pub(super) concurrency: usize,
     pub(super) seconds: u64,
     pub(super) round_count: u32,
@@ -87,7 +89,7 @@ struct ReadMethodResult {
     gateway_cpu_percent: Option<f64>,
 }
 
-/// The totals of one method over all rounds.
+/// The totals of one `ReadMethod` over all rounds.
 struct MethodTotals {
     read_count: u64,
     elapsed_seconds: f64,
@@ -108,7 +110,7 @@ pub(super) async fn run(arguments: &RangeReadConfig<'_>, gateway: &BenchGateway)
         Pattern::new(1, object_size.0),
     );
     bucket_client.put(OBJECT_KEY, content).await?;
-    // The cache admits data on its second read.
+    // Read the object twice, because the gateway's cache admits data only on its second read.
     for _ in 0..2 {
         bucket_client.get_compare(OBJECT_KEY, &content).await?;
     }

@@ -123,9 +123,9 @@ fn print_ratios_to_http(rows: &[ResultRow], processes: &MeasuredProcesses) {
     );
 }
 
-/// Breakdown of an operation's latency, from the gateway's timers for each stage of a request. It
-/// is available only for objects that fit in one erasure-coded stripe, because the stages of
-/// different stripes overlap in time.
+/// Breakdown of an operation's latency, computed from the gateway's timers for each stage of a
+/// request. It is available only for objects that fit in one erasure-coded stripe. In a larger
+/// object, the stages of different stripes overlap in time.
 struct LatencyBreakdown {
     /// Mean latency seen by the client.
     mean_us: f64,
@@ -134,8 +134,8 @@ struct LatencyBreakdown {
     /// Time spent waiting for the storage nodes. For a GET, it ends when the data is verified. For
     /// a PUT, it ends when the shards are durable.
     nodes_us: f64,
-    /// For a PUT, the time to copy the data into the stripe and compute checksums and parity.
-    /// `None` for a GET, because the gateway does not time its copy.
+    /// Time to copy a PUT's data into the stripe and compute checksums and parity. `None` for a
+    /// GET, because the gateway does not time the copying of GET data.
     copy_us: Option<f64>,
     /// The part of `mean_us` that the other fields do not account for.
     other_us: f64,
@@ -160,8 +160,8 @@ impl LatencyBreakdown {
         let wall_us = |name: &str| sum_us(&[name], |stage| stage.wall_seconds);
         let mean_us = row.measurement.latency_ns.mean() / 1e3;
         let (metadata_us, nodes_us, copy_us) = match row.operation {
-            // For `copy_us`, use the stages' busy time. Their wall-clock time would include waiting
-            // for the client's data.
+            // For `copy_us`, use the stages' CPU time (`busy_seconds`). Their wall-clock time would
+            // include waiting for the client's data.
             Operation::Put => {
                 let copy_us = sum_us(&["receive", "encode"], |stage| stage.busy_seconds);
                 (wall_us("commit"), wall_us("fanout"), Some(copy_us))

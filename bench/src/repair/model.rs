@@ -21,8 +21,8 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Level, NodeId};
 
 /// Number of stripes simulated for each placement group that included the lost disk. Rebuilding one
-/// stripe reads only ten of the surviving disks, so it takes many stripes to spread the reads
-/// evenly.
+/// stripe reads only ten of the group's thirteen surviving disks, so it takes many stripes to
+/// spread the reads evenly.
 const SIMULATED_STRIPES_PER_GROUP: usize = 26;
 
 /// Cluster sizes and hardware for the model.
@@ -85,7 +85,7 @@ struct RebuildHoursByResource {
 }
 
 impl RebuildHoursByResource {
-    /// The resources work in parallel, so the slowest determines the total.
+    /// The resources work in parallel, so the slowest determines the rebuild time.
     fn bottleneck_hours(&self) -> f64 {
         self.disk_reads
             .max(self.disk_writes)
@@ -163,9 +163,10 @@ fn simulate_disk_loss(
                 .or_default() += data_share_per_slot;
         }
         // Each node with a surviving shard (a helper) reconstructs an equal share of the lost
-        // shards. For each one, the helper reads one input shard locally, receives nine from other
-        // helpers, and sends the result. On average it also sends nine input shards to other
-        // helpers. So it receives nine shards and sends ten.
+        // shards. For each shard that it reconstructs, a helper reads one input shard locally and
+        // receives nine from other helpers. It sends the result to the destination node, and on
+        // average also supplies nine input shards to other helpers. So it receives nine shards and
+        // sends ten.
         let source_disk_ids = surviving_disk_ids(slot_move.group_id);
         let helper_share = data_share_per_slot / source_disk_ids.len().max(1) as f64;
         for node_id in source_disk_ids

@@ -1,6 +1,6 @@
 //! Measures how the metadata service's costs grow with the number of disks. Covers the commands of
-//! the Raft group that holds the cluster configuration, the size of the cluster map, and heartbeat
-//! handling on the Raft leader.
+//! the cluster group, the size of the cluster map, and heartbeat handling on the Raft leader. The
+//! cluster group is the Raft group that holds the cluster configuration.
 //!
 //! The cluster map lists the nodes, disks and placement groups. A placement group has one slot for
 //! each shard of a stripe, and assigns each slot to a disk.
@@ -35,9 +35,9 @@ const DETECTOR_REPEATS: usize = 21;
 /// Number of nodes that stop sending heartbeats (silent nodes). It equals the number of failures
 /// that a placement group tolerates.
 ///
-/// Before it gives up on silent nodes, the leader checks that every placement group would keep
-/// enough shards. No group fails that check with this many silent nodes, so the leader has to visit
-/// every group.
+/// Before the leader rebuilds the silent nodes' data elsewhere, it checks that every placement
+/// group would keep enough shards without them. With this many silent nodes, all placement groups
+/// pass, so the check cannot stop early.
 const SILENT_NODE_COUNT: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
 /// Simulated time since the leader was elected, at three points of the benchmark:
 ///
@@ -130,8 +130,8 @@ fn register_node_command(node_id: u32) -> ClusterCommand {
     }
 }
 
-/// Returns the map that is sent to a node or gateway whose map is at `known_epoch`, and the size of
-/// the response in bytes.
+/// Queries the cluster map as a node or gateway would whose own map is at `known_epoch`. Returns
+/// the newer map, and the size of the response in bytes.
 fn fetch_newer_map(
     cluster_group: &ClusterGroup,
     known_epoch: Epoch,

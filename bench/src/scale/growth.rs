@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tenfour_daemon::table;
 
-/// Number of sizes measured. Each is ten times the previous one.
+/// Number of system sizes measured. Each is ten times the previous one.
 pub(super) const SIZE_COUNT: usize = 3;
 
-/// How much a measurement may grow when the size increases tenfold. `Flat` instead limits the
-/// growth from the smallest size to the largest.
+/// How much a measurement may grow when the size increases tenfold. `Flat` is the exception: its
+/// limit applies across all sizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum GrowthLimit {
     /// For a count that must stay constant. It may still grow by 10%, because larger numbers need
@@ -20,9 +20,8 @@ pub(super) enum GrowthLimit {
     Constant,
     /// For a count that may grow linearly.
     Counted,
-    /// For the time of an operation whose work is linear. The limit is a factor of 30: a factor of
-    /// 10 for the work, times a factor of 3 for cache effects, as in `Constant`. Quadratic work
-    /// would grow by a factor of 100.
+    /// For the time of an operation whose work is linear. It may grow by a factor of 30, which is
+    /// 10 for the work times 3 for cache effects. Quadratic work would grow by a factor of 100.
     Proportional,
     /// For CPU time that may grow by at most 50% from the smallest size to the largest.
     Flat,
@@ -69,9 +68,9 @@ impl Measurement {
         }
     }
 
-    /// Sets a noise floor. The growth check treats a smaller value as equal to the floor. This
-    /// keeps a tiny time, measured while all data fits in the CPU caches, from making the next size
-    /// look like excessive growth.
+    /// Sets a noise floor. The growth check treats a smaller value as equal to the floor. Otherwise
+    /// a tiny time, measured while all data fits in the CPU caches, would make the growth to the
+    /// next size look excessive.
     pub(super) fn with_noise_floor(self, noise_floor: f64) -> Self {
         Self {
             floor: noise_floor,
@@ -97,8 +96,8 @@ impl GrowthRow {
         if first_value <= 0.0 || last_value <= 0.0 {
             return 0.0;
         }
-        // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced, so the middle
-        // one has no effect.
+        // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced on that scale,
+        // so the middle value does not affect the slope.
         (last_value / first_value).log10() / (SIZE_COUNT - 1) as f64
     }
 

@@ -1,11 +1,10 @@
 //! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the previous one. What the size counts
-//! depends on the component:
+//! Everything is measured at three sizes, each ten times the previous one. The size is:
 //!
-//! - for a Raft group that holds object metadata (a metadata group), objects;
-//! - for the Raft group that holds the cluster configuration, either disks, or users and buckets;
-//! - for the model that estimates disk rebuild times, nodes.
+//! - the number of objects, for a Raft group that holds object metadata (a metadata group);
+//! - the number of disks or of users, for the Raft group that holds the cluster configuration;
+//! - the number of nodes, for the model that estimates disk rebuild times.
 //!
 //! Objects and nodes are synthetic. But the tables, state machines, placement and failure detector
 //! are the production code, and do the same disk I/O as in a real cluster. If a measurement grows
@@ -59,7 +58,7 @@ pub struct ScaleArguments {
     json: Option<PathBuf>,
 }
 
-/// Cancellation flag and progress bar shared by all measurements.
+/// Stop flag and progress bar shared by all measurements.
 struct RunControl<'a> {
     stop_flag: &'a AtomicBool,
     progress_bar: ProgressBar,
@@ -114,7 +113,7 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     Ok(())
 }
 
-/// Cancels the run, and waits until it has removed its temporary data.
+/// Stops the run, and waits until it has removed its temporary data.
 async fn stop_and_wait(
     stop_flag: &AtomicBool,
     task: tokio::task::JoinHandle<Result<Vec<ScalingTable>>>,

@@ -26,12 +26,12 @@ pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const GATEWAY_LEASE_ID: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Each object's key encodes a position on a ring of size 2³². This constant is the distance
-/// between the positions of consecutive objects. It is odd, so the positions are distinct. It is
-/// close to 2³² divided by the golden ratio, so they are evenly spread.
+/// Each object's key encodes a 32-bit number, its position on a ring of size 2³². This constant is
+/// the distance between the positions of consecutive objects. Being odd, it makes all positions
+/// distinct. Being close to 2³² divided by the golden ratio, it spreads them evenly.
 const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
-/// Number of PUT commands applied together. The metadata group stores each command's reply to
-/// deduplicate retries, and discards those replies after each batch.
+/// Number of PUT commands applied together. The metadata group stores each command's response, to
+/// deduplicate retries. The benchmark tells it to discard those responses after each batch.
 const COMMANDS_PER_BATCH: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
 const ESTIMATED_DISK_BYTES_PER_OBJECT: u64 = 250;
@@ -84,8 +84,8 @@ fn free_bytes(dir: &Path) -> Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Stores the objects numbered from `first_object_number` up to but excluding `end_object_number`, and measures
-/// the cost of storing them. Then measures reads over all objects stored so far.
+/// Stores the objects numbered `first_object_number..end_object_number`, and measures the cost of
+/// storing them. Then measures reads over all objects stored so far.
 pub(super) fn measure_object_costs(
     run: &RunControl<'_>,
     dir: &Path,
@@ -137,9 +137,9 @@ pub(super) fn measure_object_costs(
     Ok(measurements)
 }
 
-/// Returns the commands that initialise a new metadata group. The `Fence` commands are numbered
-/// configuration changes. They assign all keys to this group, and grant the simulated gateway the
-/// lease under which it sends commands.
+/// Returns the commands that initialise a new metadata group. Each `Fence` command is a numbered
+/// configuration change. The first assigns all keys to this group. The second grants the simulated
+/// gateway a lease, which it needs in order to send commands.
 fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let key_slot_owners = Fence::KeySlotOwners(vec![OBJECT_GROUP_ID; usize::from(KEY_SLOTS)]);
     let unlimited_rows = u32::MAX;
@@ -177,9 +177,10 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     }
 }
 
-/// Stores the objects numbered `start..end`, and returns the time spent applying the commands. Like
-/// a gateway, it then reports that these commands will not be retried (`AdvanceWatermark`), so that
-/// the group discards their stored replies.
+/// Stores the objects numbered `start..end`, and returns the time spent applying the commands.
+///
+/// Like a gateway, it then sends `AdvanceWatermark` to promise that it will not retry these
+/// commands. The group then discards their stored responses.
 pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
@@ -195,7 +196,8 @@ pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Re
         })])?)
 }
 
-/// Builds the PUT command for a small object that shares a stripe with its neighbours.
+/// Builds the PUT command for a small object that shares a stripe with the objects numbered next to
+/// it.
 fn put_command(object_number: u64) -> Result<Envelope<IndexCommand>> {
     let command_id = CommandId {
         lease: GATEWAY_LEASE_ID,
@@ -294,7 +296,7 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Measures reads in a child process. That way the caches start cold, and the process uses only as
+/// Measures reads in a child process, so that the caches start cold. The child also uses only as
 /// much memory as a metadata replica with `object_count` objects would.
 fn measure_reads_in_child(
     run: &RunControl<'_>,

@@ -28,15 +28,17 @@ const PAGES_PER_LISTING: u32 = 25;
 /// slightly more than a page, so that the page is always full.
 const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
-/// Number of table rows read for each stripe found. One is the stripe's own row. The other is its
-/// entry in the stripe index, which lists stripes by placement group.
+/// Number of table rows that a repair scan reads for each stripe that it finds. One is the stripe's
+/// own row. The other is its entry in the stripe index, which lists stripes by placement group.
 const ROWS_PER_STRIPE: u64 = 2;
-/// Number of additional rows that each page may read. Examples are the row that says whether the
-/// stripe index is complete, and the row that ends the scan.
+/// Number of additional rows that a repair scan may read for each page of results. Examples are the
+/// row that says whether the stripe index is complete, and the row that ends the scan.
 const EXTRA_ROWS_PER_PAGE: u64 = 4;
-/// The growth check treats a smaller time per stripe as equal to this one, which is the minimum
-/// time to read a row from disk. A small metadata group still has its stripe rows in memory, and is
-/// ten times faster. Without this floor, that difference would count as growth.
+/// Noise floor for the repair scan's time per stripe: the growth check treats any smaller time as
+/// equal to it. It is the minimum time to read a row from disk.
+///
+/// A small metadata group still has its stripe rows in memory, and is ten times faster. Without the
+/// floor, that difference would count as growth.
 const ROW_READ_FLOOR_US: f64 = 20.0;
 
 /// Options of the hidden command `bench scale-reader`, which `bench scale` runs as a child process.
@@ -102,7 +104,8 @@ impl QueryTotals {
         ]
     }
 
-    /// Returns the cost per query, which must stay constant.
+    /// Returns the time, rows and bytes per query. None of them may grow with the number of
+    /// objects.
     fn per_query_measurements(&self, label: &str) -> [Measurement; 3] {
         self.to_measurements(
             label,
@@ -291,8 +294,8 @@ fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measur
         stripe_count == expected_stripe_count,
         "found {stripe_count} stripes in a placement group; expected {expected_stripe_count}"
     );
-    // Check the row count directly. A full table scan also reads a constant number of rows per
-    // stripe found, so the growth check alone would not detect one.
+    // Check the row count directly, because the growth check would not detect a full table scan.
+    // Such a scan reads many more rows per stripe found, but that ratio is the same at every size.
     let max_row_count =
         stripe_count * ROWS_PER_STRIPE + u64::from(totals.query_count) * EXTRA_ROWS_PER_PAGE;
     ensure!(

@@ -1,5 +1,6 @@
-//! Measures how these costs grow with the number of users and buckets: changing a policy,
-//! authorizing a request, starting a gateway, and backing up and restoring the metadata.
+//! Measures how the costs of the following operations grow with the number of users and buckets:
+//! changing a policy, authorizing a request, starting a gateway, and backing up and restoring the
+//! metadata.
 //!
 //! A real metadata replica runs in this process, together with a gateway's metadata client and
 //! caches. Each reported time is the combined CPU time of the replica and the client.
@@ -415,7 +416,8 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
     ))
 }
 
-/// Backs up the metadata. Returns the backup's catalogue, and the snapshot of each metadata group.
+/// Backs up the metadata. Returns the backup's catalogue (its list of snapshots), and the snapshot
+/// of each Raft group.
 async fn back_up(metadata_client: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in metadata_client.export_all().await? {

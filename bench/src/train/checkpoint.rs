@@ -95,7 +95,7 @@ impl CheckpointLayout {
         Ok(())
     }
 
-    /// Runs all ranks concurrently, one per worker.
+    /// Runs `phase` for all ranks concurrently. Each of `workers` acts as one rank.
     pub(super) async fn run_all_ranks(
         &self,
         phase: CheckpointPhase,

@@ -2,8 +2,8 @@
 //! prefetch whole batches of images for a GPU.
 //!
 //! The GPU takes batches from the workers round-robin, so a slow worker delays the others. A timer
-//! simulates the GPU. Computing a batch takes the configured step time, and the GPU can accept the
-//! next batch meanwhile.
+//! simulates the GPU. Computing a batch takes the configured step time. During that time, the GPU
+//! can accept one more batch.
 
 use super::read::{ObjectCursor, read_image_batch};
 use super::set::{DataSet, DataSetObject};
@@ -37,7 +37,7 @@ pub(super) struct TrainingPlan {
 
 impl TrainingPlan {
     /// Returns the images that each worker reads over all epochs. Each epoch is shuffled, and the
-    /// workers take turns receiving one batch.
+    /// batches are assigned to the workers round-robin.
     pub(super) fn assign_shuffled_images(
         &self,
         data_set: &DataSet,
@@ -59,7 +59,7 @@ impl TrainingPlan {
     }
 
     /// Returns the shards (tar archives of images) that each worker reads over all epochs. The
-    /// shards are not shuffled, and the workers take turns receiving one.
+    /// shards are assigned round-robin, without shuffling.
     pub(super) fn assign_shards_in_order(
         &self,
         data_set: &DataSet,
@@ -75,7 +75,8 @@ impl TrainingPlan {
     }
 }
 
-/// Returns each worker's objects. Workers take turns receiving `chunk_size` objects.
+/// Splits `objects` into chunks of `chunk_size`, and assigns the chunks to the workers round-robin.
+/// Returns each worker's objects.
 fn distribute_round_robin(
     objects: &[DataSetObject],
     chunk_size: usize,
@@ -96,7 +97,8 @@ pub(super) struct TrainingResult {
     pub(super) stats: RequestStats,
 }
 
-/// Runs the workers over their objects, and feeds their batches to the simulated GPU.
+/// Makes each worker read its assigned objects, and feeds the resulting batches to the simulated
+/// GPU.
 pub(super) async fn run_training(
     data_set: &Arc<DataSet>,
     plan: TrainingPlan,
@@ -208,8 +210,8 @@ impl BatchBuilder {
     }
 
     async fn send_batch_size(&self, batch_size_result: Result<u64>) {
-        // The receiver is dropped only after a worker has failed. This task is then aborted too, so
-        // a send error can be ignored.
+        // A send error can be ignored. The receiver is dropped only after a worker has failed, and
+        // this task is then aborted too.
         let _ = self.batch_size_sender.send(batch_size_result).await;
     }
 }

@@ -73,7 +73,7 @@ pub struct TrainArguments {
     /// Number of passes over all images.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
     epochs: u16,
-    /// Number of loader workers, each reading one image at a time.
+    /// Number of data loader workers. Each has one request in flight.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(1..=1024))]
     workers: u16,
     /// Images per batch.
@@ -248,8 +248,8 @@ struct WorkloadRunner<'a> {
 }
 
 impl WorkloadRunner<'_> {
-    /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, connects
-    /// over HTTP and to only the first reachable RDMA endpoint, as an ordinary client would.
+    /// Connects over HTTP and over every transport given by `--fabric`. Without that flag, the only
+    /// RDMA endpoint used is the first reachable one, as with an ordinary client.
     async fn connect_routes(&self) -> Result<Vec<(Route, Transport)>> {
         let worker_count = usize::from(self.arguments.workers.max(self.arguments.ranks));
         let mut routes = vec![(None, self.connect(&None, worker_count).await?)];

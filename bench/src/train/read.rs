@@ -39,7 +39,6 @@ pub(super) struct ObjectCursor<'a> {
     key: String,
     /// Bytes received so far.
     read_offset: u64,
-    /// Used only for tar shards.
     verifier: ShardVerifier,
 }
 

@@ -13,11 +13,12 @@ use tenfour_daemon::table;
 pub(super) struct WorkloadResult {
     pub(super) workload: Workload,
     pub(super) transport: String,
-    /// Number of images for an epoch workload; number of requests for the other workloads.
+    /// Number of images, for the workloads that read the data set in epochs. Number of requests,
+    /// for the other workloads.
     pub(super) operation_count: u64,
     /// Statistics from which the latency percentiles are computed. They normally cover all
-    /// requests. For the tenant workload, they cover only the image GETs of the tenant with the
-    /// highest p99.
+    /// requests. For the multi-tenant workload, they cover only the image GETs of the tenant with
+    /// the highest p99.
     pub(super) latency_stats: RequestStats,
     pub(super) transferred_bytes: u64,
     pub(super) cost: OperationCost,

@@ -26,7 +26,7 @@ pub(super) struct DataSet {
 }
 
 impl DataSet {
-    /// Creates the data set. Image sizes range from 50% to 150% of the given average, and each tar
+    /// Generates the image sizes, which range from 50% to 150% of `average_image_size`. Each tar
     /// shard holds about `shard_size` bytes.
     pub(super) fn new(
         seed: u64,

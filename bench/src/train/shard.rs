@@ -17,7 +17,8 @@ pub(super) struct TarMember {
     pub(super) content: Pattern,
 }
 
-/// Returns the size of an image in a shard, including its header and the padding to a whole block.
+/// Returns the space that an image takes in a shard, including its tar header and the padding to a
+/// whole tar block.
 pub(super) fn member_bytes(image_bytes: u64) -> u64 {
     TAR_BLOCK_BYTES + image_bytes.next_multiple_of(TAR_BLOCK_BYTES)
 }
@@ -27,7 +28,6 @@ pub(super) fn shard_bytes(total_member_bytes: u64) -> u64 {
     total_member_bytes + END_MARKER_BYTES
 }
 
-/// Builds a shard in memory.
 pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
     let total_member_bytes = members
         .iter()
@@ -50,7 +50,8 @@ pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
 pub(super) struct ShardVerifier {
     /// Members that have not been received completely.
     remaining_members: VecDeque<TarMember>,
-    /// Number of bytes received of the first entry in `remaining_members`.
+    /// Number of bytes received so far of the first member in `remaining_members`, including its
+    /// header.
     offset_in_member: u64,
 }
 

@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use tenfour_client::{Body, S3};
 
 const IMAGE_UPLOAD_CONCURRENCY: usize = 16;
-/// Lower than `IMAGE_UPLOAD_CONCURRENCY`, because each tar archive of images (shard) is built entirely in
-/// memory.
+/// Lower than `IMAGE_UPLOAD_CONCURRENCY`, because each shard (a tar archive of images) is built
+/// entirely in memory.
 const SHARD_UPLOAD_CONCURRENCY: usize = 2;
 
 /// Uploads the objects that are missing or have the wrong size. Returns how many it uploaded.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// The task that a tenant's worker repeats until the deadline.
+/// The job that one of a tenant's workers repeats until the workload ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum WorkerJob {
     /// Reads images, one at a time.
@@ -36,7 +36,7 @@ pub(super) struct TenantStats {
     pub(super) other_request_stats: RequestStats,
 }
 
-/// Runs all tenants concurrently for `duration`. `transports` holds one connection per tenant.
+/// Runs all tenants concurrently for `duration`. `transports` holds one client per tenant.
 pub(super) async fn run_tenants(
     data_set: &Arc<DataSet>,
     checkpoint_layout: &CheckpointLayout,

@@ -1,8 +1,8 @@
 //! `tenfour-sim bugs`: checks that the simulation detects the deliberately planted bugs
-//! (`types/src/bugs.rs`). For each bug, the command enables the bug and tries successive seeds
-//! until a run violates the expected invariant. The same seed must then pass with the bug disabled.
+//! (`types/src/bugs.rs`). The command enables one bug at a time, and tries successive seeds until a
+//! run violates the expected invariant. The same seed must then pass with the bug disabled.
 //!
-//! In the scenarios' options, a fault is written as `kind@machine:start_ms+duration_ms`.
+//! In the `--faults` options below, a fault is written as `kind@machine:start_ms+duration_ms`.
 
 use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
@@ -20,10 +20,10 @@ use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
 /// [`CORRUPTION_LOG_MESSAGE`].
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
-/// Part of the message that a gateway logs when data was corrupted after it was read from disk.
-/// Simulated memory and network links never corrupt data, so in a simulation this message indicates
-/// a bug. Clients never see such corruption, because the gateway's digest checks catch it. Only the
-/// log reveals it.
+/// Part of the message that a gateway logs when data was corrupted after it was read from disk. The
+/// simulation never corrupts memory or network traffic, so this message indicates a bug. Only the
+/// log reveals that bug, because the gateway's digest checks keep the corrupt data from reaching
+/// clients.
 const CORRUPTION_LOG_MESSAGE: &str = "shards arrived damaged but are intact";
 
 const SCENARIOS: [BugScenario; 22] = [
@@ -65,7 +65,8 @@ const SCENARIOS: [BugScenario; 22] = [
          slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
         &["I3", CORRUPTION_LOG_MESSAGE],
     ),
-    // A gateway stores shards, but cannot commit the object's metadata until seconds later.
+    // A gateway writes an object's shards to the nodes, but cannot commit the object's metadata
+    // until seconds later.
     (
         Bug::GcByTimeout,
         "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults \
@@ -145,8 +146,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
         &["I2", "I3"],
     ),
-    // A client asks the gateway to load several object versions of the same size into the gateway's
-    // memory. It then reads all of them with one-sided RDMA reads.
+    // A client asks a gateway to hold several object versions of the same size in memory. The
+    // client then fetches all of them with one-sided RDMA reads.
     (
         Bug::LoadedCopyReused,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
@@ -159,8 +160,7 @@ const SCENARIOS: [BugScenario; 22] = [
         &["I12"],
     ),
     // In a direct read, the client fetches data from the storage nodes, bypassing the gateway. Most
-    // of the stored bytes belong to objects that are read this way, so the bit flips are likely to
-    // hit them.
+    // of the stored data is read this way, so the bit flips are likely to affect a direct read.
     (
         Bug::DirectReadUnverified,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \

@@ -45,8 +45,8 @@ pub enum Role {
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
     pub meta_replica_count: usize,
-    /// Whether there is a spare metadata replica. It starts without any metadata group (Raft
-    /// group), so that groups can be moved to it. The spare is the last machine, so that adding it
+    /// Whether there is a spare metadata replica. The spare initially hosts no metadata group (Raft
+    /// group), so groups can be moved to it. It gets the highest machine number, so that adding it
     /// does not renumber the other machines.
     pub has_spare_replica: bool,
     pub node_count: usize,
@@ -61,8 +61,8 @@ pub struct Cluster {
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
     stopped_machines: RefCell<BTreeSet<MachineId>>,
-    /// The stopped machines that `restart_exited_servers` will restart. `mark_stopped` cancels a pending
-    /// restart.
+    /// The stopped machines that `restart_exited_servers` is about to restart. Calling
+    /// `mark_stopped` cancels such a restart.
     pending_restarts: RefCell<BTreeSet<MachineId>>,
 }
 
@@ -210,7 +210,7 @@ impl Cluster {
     }
 
     /// Returns the machine's directory. A storage node's directory name must start with `node-`,
-    /// because the disk check at the end of a run looks for that prefix.
+    /// because the disk check at the end of a run finds the nodes by that prefix.
     pub fn machine_dir(&self, machine: MachineId) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
@@ -244,8 +244,8 @@ impl Cluster {
         }
     }
 
-    /// Deletes each storage node's shard index. A node rebuilds this index from the segment files
-    /// that hold its shards.
+    /// Deletes each storage node's shard index. On its next start, the node rebuilds the index from
+    /// the segment files that hold its shards.
     pub fn delete_node_indexes(&self) -> Result<()> {
         for machine in self.machines_with_role(Role::Node) {
             std::fs::remove_dir_all(Path::new(&self.machine_dir(machine)).join("target/index"))?;
@@ -299,7 +299,7 @@ impl Cluster {
         });
     }
 
-    /// Writes a machine's configuration file as an operator would, leaving other options at their
+    /// Writes a machine's configuration file. Options that the simulation does not need keep their
     /// defaults.
     fn write_config(&self, machine: MachineId) -> Result<()> {
         let id_in_role = self.id_in_role(machine);

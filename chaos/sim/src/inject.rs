@@ -188,8 +188,8 @@ async fn send_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Splits the metadata group that `random_value` selects, and waits for the split to complete. The
-/// split may not complete until all other faults have ended.
+/// Splits a metadata group, and waits for the split to complete. `random_value` selects the group.
+/// The split may not complete until all other faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
     let group_ids = metadata.index_groups();
     let Some(group) = group_ids

@@ -5,9 +5,13 @@
 //!
 //! A planted bug is a deliberate bug that can be enabled to check that the simulation detects it.
 //!
-//! Start reading at the module `run`, which runs one seed. `cluster` starts the servers, `plan`
-//! generates the fault schedule, and `inject` applies the schedule. `world` spawns the child
-//! process for a seed, and also holds the child's entry point.
+//! Main modules:
+//!
+//! - `run`: runs one seed; start reading here;
+//! - `cluster`: starts the servers;
+//! - `plan`: generates the fault schedule;
+//! - `inject`: injects the scheduled faults;
+//! - `world`: spawns the child process for a seed, and holds the child's entry point.
 //!
 //! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
 //! support them.
@@ -69,8 +73,8 @@ struct Arguments {
     /// and permissions.
     #[arg(long)]
     plain: bool,
-    /// Let clients read object data directly from the storage nodes, bypassing the gateways, and
-    /// add a client that does so.
+    /// Enable direct reads, in which a client reads object data from the storage nodes instead of
+    /// through a gateway. Also adds a client that makes such reads.
     #[arg(long)]
     direct_reads: bool,
     /// Comma-separated fault kinds to inject at random, or `none` [default: all except `split`,
@@ -79,8 +83,8 @@ struct Arguments {
     /// seed. START and DURATION are in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = parse_faults)]
     faults: Option<(String, FaultSpec)>,
-    /// Factor applied to the servers' timeouts and delays. Computation takes no simulated time, so
-    /// shorter timeouts are safe.
+    /// Factor applied to the servers' timeouts and delays. Short timeouts are safe in a simulation,
+    /// because computation takes no simulated time.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     timeout_scale: TimeScale,
     /// Enable a deliberately planted bug (requires a build with `--features planted-bugs`).

@@ -1,10 +1,14 @@
 //! The fault schedule of a simulation run. The schedule is generated from the seed and stays within
 //! the fault budget, which limits concurrent faults to those that the cluster must survive.
 //!
-//! At any time, faults affect at most [`FAULTY_NODES_MAX`] storage nodes, a minority of the
-//! metadata replicas, and all but one of the gateways. In a [small](is_small_cluster) cluster, they
-//! affect only one storage node at a time. All faults end by the time the client load ends. After
-//! that, the cluster must serve all data again.
+//! At any time, faults affect at most:
+//!
+//! - [`FAULTY_NODES_MAX`] storage nodes, or one in a [small](is_small_cluster) cluster;
+//! - a minority of the metadata replicas;
+//! - all but one of the gateways.
+//!
+//! All faults end by the time the client load ends. After that, the cluster must serve all data
+//! again.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{MachineId, Random};
@@ -16,18 +20,18 @@ use std::str::FromStr;
 use std::time::Duration;
 use tenfour_chaos::schedule::is_small_cluster;
 
-/// Maximum number of storage nodes that are faulty at the same time. It equals the number of parity
-/// shards, which is 4 of a stripe's 14.
+/// Maximum number of storage nodes that are faulty at the same time. Equals the number of parity
+/// shards in a 10+4 stripe.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of nodes that lose data in one run. The limit is below the number of parity
-/// shards (4), because one node may hold two shards of a stripe. That happens when a shard is
-/// written to it in place of a node that is down.
+/// Maximum number of nodes that lose data in one run. This is less than the 4 parity shards,
+/// because losing one node may lose two shards of a stripe. A node holds a second shard if it
+/// substituted for a node that was down.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 
-/// The `Fault::random_parameter` of faults given on the command line. With this value, `slow` adds a 50 ms
-/// delay, and `partition` cuts both directions.
+/// The `Fault::random_parameter` of faults given on the command line. With this value, a `slow`
+/// fault adds a 50 ms delay, and a `partition` fault cuts both directions.
 const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 
 /// A kind of fault.
@@ -71,8 +75,8 @@ pub enum SimFaultKind {
     /// Split a metadata group. Injected only if named in `--faults`, because adding it to the
     /// defaults would change the fault schedule of every seed.
     Split,
-    /// Move a metadata group to a spare replica, which is added as the last machine. This kind and
-    /// the kinds below are injected only if named in `--faults`.
+    /// Move a metadata group to a spare replica, which is added to the cluster for this purpose.
+    /// This kind and the kinds below are injected only if named in `--faults`.
     Move,
     /// Snapshot a metadata replica's volume. When the fault ends, restart the replica from that
     /// stale snapshot.
@@ -112,7 +116,7 @@ impl SimFaultKind {
         }
     }
 
-    /// Returns whether this kind is injected at random only into storage nodes.
+    /// Returns whether random faults of this kind are limited to storage nodes.
     fn applies_only_to_nodes(self) -> bool {
         matches!(self, Self::FullDisk | Self::Drain) || self.loses_data()
     }
@@ -337,9 +341,9 @@ fn is_within_budget(
         return false;
     }
     let is_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
-    // A fault can displace shards, which means that they are written to substitute nodes instead of
-    // their assigned ones. In a small cluster, one node may then hold more shards of a stripe than
-    // the stripe can afford to lose. So do not let a node lose data after such a fault.
+    // Some faults displace shards: the shards are written to substitute nodes instead of their
+    // assigned ones. In a small cluster, a substitute may then hold more shards of a stripe than
+    // the stripe can afford to lose. So allow no data loss after such a fault.
     let may_displace_shards = |fault: &Fault| {
         cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
     };
@@ -356,9 +360,9 @@ fn is_within_budget(
     let max_faulty_machines = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
-        // With a single replica or a single gateway, the limit for that role is 0. `max(1)` below
-        // raises it to 1, so that this machine can fail too. The cluster is then unavailable until
-        // the machine recovers.
+        // With a single replica or a single gateway, the limit computed here is 0. The `max(1)`
+        // below still lets that one machine fail. The cluster is then unavailable until the machine
+        // recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,
         Role::Gateway => role_machine_count - 1,
     };

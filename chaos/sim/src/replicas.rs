@@ -84,8 +84,8 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: MachineId) -> Result<(
     Ok(())
 }
 
-/// Moves the metadata group that `random_value` selects to a replica that does not host it, and
-/// waits for the move to finish. Does nothing if another move is in progress.
+/// Moves a metadata group to a replica that does not host it, and waits for the move to finish.
+/// `random_value` selects the group. Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u64) -> Result<()> {
     let (group_ids, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
     let group = *group_ids

@@ -184,8 +184,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let faults = plan_faults(seed, options.load_duration, &options.fault_spec, &cluster);
     let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
     client_tasks.join_all().await;
-    // Wait for the permission changes in flight. Otherwise, gateways could already enforce a change
-    // that is not in the history yet.
+    // Wait for the permission changes in flight. Otherwise, the checks below could see the effect
+    // of a change that is not in the history yet.
     permission_tasks.join_all().await;
     let object_handle_reports = object_handle_tasks.join_all().await;
     kernel::trace_message("all faults have ended; reading everything back");
@@ -225,8 +225,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
         // Read all objects once more after convergence. If an object's stripes were
-        // garbage-collected by mistake, their rows in the stripe table are gone too. The stripe
-        // checks then find nothing wrong, so only reading the object detects the loss.
+        // garbage-collected by mistake, their metadata is gone too. Comparing the disks with the
+        // metadata then finds nothing wrong, so only a read detects the loss.
         let read_back = async || {
             verify_all_data_readable(
                 endpoints.get(..1).unwrap_or_default(),
@@ -288,10 +288,11 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// stops the cluster, and compares its disks with the metadata.
 ///
 /// A corrupted disk may have lost the tombstones that mark shards as deleted. Such shards are still
-/// on disk but are not in the node's shard index, so they are never garbage-collected. If
-/// `may_have_lost_data` is set and such garbage is the only violation, this function deletes the
-/// nodes' indexes, restarts the cluster, and repeats the checks once. The rebuilt indexes include
-/// those shards, so they are collected.
+/// on disk but are not in the node's shard index, so they are never garbage-collected.
+///
+/// If `may_have_lost_data` is set and such garbage is the only violation, the checks are retried
+/// once. Before the retry, the nodes' indexes are deleted and the cluster is restarted. The rebuilt
+/// indexes include those shards, so garbage collection removes them.
 async fn verify_after_convergence(
     cluster: &Cluster,
     meta_replica_count: usize,
@@ -326,8 +327,9 @@ async fn verify_after_convergence(
     }
 }
 
-/// Returns whether there are violations and all of them are uncollected garbage (invariant I6). The
-/// checks are repeated only in that case, because repeating them could hide any other violation.
+/// Returns whether there are violations and all of them are uncollected garbage (invariant I6).
+/// `verify_after_convergence` retries only in that case, because a retry could hide any other
+/// violation.
 fn are_all_uncollected_garbage(violations: &[Violation]) -> bool {
     !violations.is_empty()
         && violations

@@ -19,8 +19,8 @@ use tenfour_types::bugs::ENV_VAR;
 /// Prefix of the child's output line that holds the digest of all simulated system calls. The
 /// parent compares these digests to check determinism.
 const DIGEST_PREFIX: &str = "digest ";
-/// The `base` and `factor` of a run's CPU time limit, which is `base + factor * load duration`. A
-/// run that exceeds the limit is considered stuck.
+/// A run's CPU time limit is `base + factor * load duration`. This constant holds `(base, factor)`.
+/// A run that exceeds the limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of operations that are printed from the history of one key.
 const PRINTED_RECORDS_MAX: usize = 40;
@@ -35,8 +35,8 @@ pub struct SeedProcess {
 pub struct SeedOutcome {
     /// Human-readable report: one line, plus details of any violations.
     pub report: String,
-    /// The number of simulated system calls and their digest, as printed by the child. Two runs of
-    /// one seed must print the same value.
+    /// The number of simulated system calls and their digest, as one line of text printed by the
+    /// child. Two runs of one seed must print the same text.
     pub syscall_digest: String,
     /// Whether all invariants held.
     pub passed: bool,
@@ -169,8 +169,8 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     Ok(result.violations.is_empty())
 }
 
-/// Formats a one-line summary. After a violation, adds the affected keys' histories and the command
-/// that reproduces the run.
+/// Formats a one-line summary of the run. If an invariant was violated, appends the operations on
+/// the affected object keys, and the command that reproduces the run.
 fn format_summary(
     seed: u64,
     result: &RunResult,

@@ -42,8 +42,9 @@ fn same_seed_gives_identical_trace() {
     );
 }
 
-/// Cuts power to all machines at once. This exposes any write that was acknowledged too early. A
-/// write must first be durable on all 14 storage nodes and on a majority of the metadata replicas.
+/// Cuts power to all machines at once, which exposes any write that was acknowledged too early.
+/// Before it is acknowledged, a write must be durable on all 14 storage nodes and on a majority of
+/// the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
     let (succeeded, output_text) = run_sim(&[

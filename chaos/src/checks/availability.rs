@@ -23,30 +23,29 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum time for which `verify_all_data_readable` and `verify_endpoints_accept_writes` retry each request, even after the deadline of
-/// the whole pass.
+/// Minimum time for which the final read and write passes retry each request. This applies even
+/// after the deadline of the whole pass.
 const REQUEST_RETRY_TIME_MIN: Duration = Duration::from_secs(10);
-/// Time after a fault during which the affected process may still fail requests. This allows for
-/// the process supervisor, which waits several seconds before it restarts a process that has exited
-/// twice.
+/// Time after a fault during which the affected process may still fail requests. It is this long
+/// because the supervisor waits several seconds before it restarts a process that has exited twice.
 const RESTART_GRACE_US: u64 = 25_000_000;
-/// Like `RESTART_GRACE_US`, but for `FaultKind::StopGateway`, which restarts the gateway twice:
-/// once to arm a failpoint, and again after the gateway has exited at that failpoint.
+/// Like `RESTART_GRACE_US`, but for `FaultKind::StopGateway`, which restarts the gateway twice. The
+/// first restart arms a failpoint. The second follows the gateway's exit at that failpoint.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
 /// If a fault exceeds the fault budget, any gateway may fail requests for this long afterwards.
 const OUTAGE_GRACE_US: u64 = 40_000_000;
 /// Clients with this id or higher are exempt from the availability check. They either connect
-/// through the fault-injecting proxy, or are not part of the regular workload.
+/// through a proxy that injects network faults, or are not part of the regular workload.
 pub const FIRST_EXEMPT_CLIENT_ID: u16 = 900;
-/// Client ids of the final read and write passes start at these values. Each pass uses one client
-/// per endpoint.
+/// First client ids of the final read pass and the final write pass. Each pass uses one client per
+/// endpoint.
 const FIRST_READER_ID: u16 = 1000;
 const FIRST_WRITER_ID: u16 = 1500;
 /// Delay between retries in the final passes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Finds the failed requests that no fault explains. If there are any, returns one violation that
-/// says how many failed and describes the first.
+/// Finds the failed requests that no fault explains. If there are any, returns one violation with
+/// their number and a description of the first failure.
 pub fn check_availability(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
         record.client < FIRST_EXEMPT_CLIENT_ID

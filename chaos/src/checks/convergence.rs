@@ -26,9 +26,10 @@ use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// A node's count of garbage collection passes must grow by this much to prove that it has run a
-/// whole pass since the wait began. The first increment may come from a pass that had finished but
-/// was not reported yet. The second may come from a pass that was already in progress.
+/// Once a node's count of garbage collection passes has grown by this much, the node has run a
+/// whole pass since the wait began. Two increments are not enough. The first may come from a pass
+/// that had finished but was not reported yet, and the second from a pass that was already in
+/// progress.
 const GC_COUNT_INCREASE_FOR_NEW_PASS: u64 = 3;
 /// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -36,7 +37,8 @@ pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const GC_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A snapshot of the cluster map and of every stripe's metadata entry (row).
+/// A snapshot of the cluster map and of all stripe rows. A stripe row is the metadata of one
+/// stripe.
 pub struct StripeTable {
     pub map: ClusterMap,
     pub rows: Vec<StripeRow>,
@@ -95,8 +97,8 @@ pub fn unreachable_cluster_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
-/// Polls `check_pending`, which describes the work that is still pending, until it returns `None`.
-/// Returns the elapsed time. On timeout, the error contains the last description.
+/// Polls `check_pending` until it returns `None`, and returns the elapsed time. While work remains,
+/// `check_pending` returns a description of it. A timeout error contains the last description.
 async fn wait_while_pending(
     timeout: Duration,
     mut check_pending: impl AsyncFnMut() -> Result<Option<String>>,
@@ -115,9 +117,9 @@ async fn wait_while_pending(
     }
 }
 
-/// Waits until garbage is collected. The metadata groups retain overwritten data for reads in
-/// progress, so they must first release all such data. Then every storage node must complete a new
-/// garbage collection pass over its shards.
+/// Waits until garbage is collected. The metadata groups (Raft groups) retain overwritten data for
+/// reads in progress, so they must first release all such data. Then every storage node must
+/// complete a new garbage collection pass over its shards.
 async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
     let mut initial_pass_counts = BTreeMap::new();
     wait_while_pending(GC_TIMEOUT, async || {
@@ -135,7 +137,8 @@ async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
 }
 
 /// Describes a node that has not yet completed a new garbage collection pass, or returns `None` if
-/// all have. Records each node's count in `initial_pass_counts` when it first sees that node.
+/// all nodes have. The first time it sees a node, it records that node's pass count in
+/// `initial_pass_counts`.
 fn describe_lagging_node(
     initial_pass_counts: &mut BTreeMap<NodeId, u64>,
     current_pass_counts: &BTreeMap<NodeId, u64>,
@@ -192,7 +195,8 @@ async fn fetch_gc_pass_counts(metadata: &Metadata) -> Result<BTreeMap<NodeId, u6
     }
 }
 
-/// Starts an internal gateway for a cluster of real processes, and runs [`wait_for_convergence_via`] through it.
+/// Runs [`wait_for_convergence_via`] on a cluster of real processes. Starts a temporary gateway in
+/// this process to do so.
 pub async fn wait_for_convergence(
     cluster: &Cluster,
     timeout: Duration,

@@ -51,9 +51,9 @@ pub struct DiskReport {
     pub shard_problems: Vec<String>,
 }
 
-/// Compares the disks of the cluster in `cluster_dir` with the stripe table, and returns the report
-/// and its violations. An unreadable disk is a violation. Orphans are a violation only if
-/// `forbid_orphans` is set.
+/// Compares the disks of the cluster in `cluster_dir` with `table`, the metadata of all stripes.
+/// Returns the report and its violations. An unreadable disk is a violation. Orphans are a
+/// violation only if `forbid_orphans` is set.
 pub fn check(
     cluster_dir: &Path,
     table: &StripeTable,
@@ -228,8 +228,8 @@ enum SegmentRecord {
     Tombstoned(Vec<Tombstone>),
 }
 
-/// Returns a disk's shard copies that are not tombstoned. These are the copies that a node would
-/// find when it rebuilds its index.
+/// Returns a disk's shard copies that are not tombstoned. A node that rebuilds its shard index
+/// would find the same copies.
 fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut records_by_sequence = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
@@ -270,8 +270,8 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
 
 /// Adds a segment's records to `records_by_sequence`, keyed by sequence number.
 ///
-/// Skips any record with a damaged header, as a node does. Such a record is not an orphan, because
-/// a node can no longer find it. Its space is freed together with its segment.
+/// Skips any record with a damaged header, as a node does. Such a record does not count as an
+/// orphan, because garbage collection cannot find it. Its space is freed together with its segment.
 fn parse_segment_records(
     segment_contents: &[u8],
     superblock: &Superblock,

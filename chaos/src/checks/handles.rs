@@ -1,5 +1,5 @@
-//! Workload for the native client's object handles. A handle refers to the version of an object
-//! that was current when it was opened.
+//! Checks the object handles of tenfour's native client library. A handle refers to the version of
+//! an object that was current when the handle was opened.
 //!
 //! Through each gateway, a user (the holder) opens objects and keeps reading them. In each round,
 //! the root user overwrites and deletes an open object, and may then revoke the holder's access.
@@ -33,12 +33,12 @@ const HOLDER_CREDENTIALS: (&str, &str) = ("holder", "a-holder-of-handles");
 const FIRST_CLIENT_ID: u16 = 3200;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
-/// A handle must stop working within one second of a revocation. This many pauses of
-/// `STEP_INTERVAL` add up to that second.
+/// Number of `STEP_INTERVAL` pauses in one second, the time within which a handle must stop working
+/// after access is revoked.
 const REVOCATION_PAUSE_COUNT: u32 = 10;
-/// Number of small objects that stay open for the whole run. Each is the only object in its stripe.
-/// Background repacking merges such objects into shared stripes, so it moves them while they are
-/// open.
+/// Number of small objects that stay open for the whole run. Each starts as the only object in its
+/// stripe. Background repacking then moves them into shared stripes, which tests that handles
+/// survive such a move.
 const LONG_LIVED_HANDLE_COUNT: u32 = 16;
 
 #[derive(Default)]
@@ -247,8 +247,8 @@ impl HandleHolder<'_> {
             self.add_violation("I3", handle, "returned bytes of another version");
         }
         // The client validates the data that it reads from the gateway's memory, and silently
-        // retries if that fails. Such a failure is still a violation, because no injected fault
-        // corrupts memory.
+        // retries if validation fails. A failed validation is still a violation, because no
+        // injected fault corrupts memory.
         if handle.validation_failures() > validation_failures_before {
             self.add_violation(
                 "I3",

@@ -5,8 +5,10 @@
 //! While faults are injected, [`sample_health_reports`] queries the report repeatedly. For each
 //! sample, it also computes its own upper bound on the fault tolerance. That bound is based on the
 //! stripe metadata, and on which processes are dead or stopped. [`check_health_samples`] then
-//! compares each report with its bound. A heavily loaded machine causes no false alarms, because
-//! delays can only lower the reported tolerance and raise the bound.
+//! compares each report with its bound.
+//!
+//! A heavily loaded test machine causes no false alarms, because delays can only lower the reported
+//! tolerance or raise the bound.
 //!
 //! After the run, [`verify_claimed_tolerance`] stops as many processes as the reported fault
 //! tolerance allows, and checks that all data is still readable.
@@ -37,8 +39,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive samples that must overstate the fault tolerance to count as a violation. A
 /// single sample can be wrong if a heartbeat was in flight when its node died.
 const OVERSTATED_SAMPLES_MIN: usize = 3;
-/// All writes must fail for at least this long to count as an outage, since gateways need a moment
-/// to reconnect after a fault.
+/// Minimum time for which all writes must fail to count as an outage. Shorter periods are ignored,
+/// because gateways need a moment to reconnect after a fault.
 const OUTAGE_DURATION_MIN_US: u64 = 10_000_000;
 
 /// Number of additional failures of each kind that the cluster can tolerate. A field is `None` if
@@ -59,8 +61,9 @@ impl FailureTolerance {
     };
 
     fn from_health(health: &ClusterHealth) -> Self {
-        // The health report may have scanned only some of the stripes with misplaced shards. In
-        // that case it warns that its tolerance may be too high, so ignore the value.
+        // A misplaced shard is not on its assigned disk, and can lower the tolerance. If the health
+        // report has not scanned all stripes with such shards, it warns that its tolerance may be
+        // too high. Ignore the tolerance in that case.
         let tolerance = health
             .tolerance
             .filter(|_| health.stripe_redundancy.has_scanned_all_misplaced);
@@ -258,8 +261,8 @@ fn unchanged_stripes<'a>(
 }
 
 /// Returns the names of the processes that are dead, or stopped by a signal. Each stopped process
-/// is paired with its context switch counts from `/proc`. By comparing two results, a caller can
-/// tell whether the process ran in between.
+/// is paired with its context switch counts from `/proc`. If the counts are the same in two calls,
+/// the process did not run in between.
 fn list_down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.running_pids();
     let entry_if_down = |name: &String| {
@@ -377,7 +380,7 @@ fn find_outage(
 
 /// Stops as many nodes and metadata replicas as the cluster can lose according to its health
 /// report. Then verifies that every stripe still has enough intact shards, and resumes the
-/// processes. Returns their names.
+/// processes. Returns the names of those processes.
 ///
 /// All shards must be intact beforehand, since the report does not account for undetected damage.
 pub async fn verify_claimed_tolerance(

@@ -1,7 +1,8 @@
-//! Misbehaving clients ("intruders"), which check two invariants from `docs/TESTING.md`. Every
-//! gateway must reject requests with a wrong secret or an expired URL (I10). An upload that is
-//! aborted mid-body must never become visible (I4), even if the client slowed to one byte at a time
-//! before it disconnected.
+//! Misbehaving clients ("intruders"), which check two invariants from `docs/TESTING.md`:
+//!
+//! - I10: every gateway must reject requests with a wrong secret or an expired presigned URL.
+//! - I4: an upload that is aborted mid-body must never become visible. This also holds if the
+//!   client slows to one byte at a time before it disconnects.
 //!
 //! Each intruder talks to one gateway over plain HTTP, alongside the regular workload and under the
 //! same faults. An unreachable gateway is not a violation.
@@ -25,8 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Range of pauses between an intruder's requests.
 const PAUSE_RANGE_MS: std::ops::Range<u64> = 100..600;
-/// How long to wait before sending a presigned URL that is valid for one second, so that it has
-/// certainly expired.
+/// Delay after which a presigned URL with a one-second lifetime has certainly expired.
 const URL_EXPIRY_DELAY: Duration = Duration::from_millis(2500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum `Content-Length` of an aborted upload.
@@ -121,9 +121,9 @@ impl Intruder {
         keys().choose(&mut self.rng).cloned().unwrap_or_default()
     }
 
-    /// Sends a request with a URL presigned with `secret_key`, and checks that it is rejected.
-    /// Either the secret must be wrong, or `send_delay` must be non-zero, which makes the URL
-    /// expire before it is sent.
+    /// Sends a request to a URL presigned with `secret_key`, and checks that it is denied. The
+    /// caller makes the request invalid in one of two ways: it passes a wrong secret, or a non-zero
+    /// `send_delay` during which the URL expires.
     async fn verify_request_is_denied(
         &mut self,
         defect_description: &str,

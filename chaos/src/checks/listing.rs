@@ -21,8 +21,8 @@ use crate::load::value::Value;
 use crate::load::versioned::is_versioned_key;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks every listing in a history. Returns a description of each error, together with the
-/// history entry of the faulty listing.
+/// Checks every listing in a history of client operations. Returns a description of each problem,
+/// together with the record of the faulty listing.
 pub fn check_listings(history: &[Record]) -> Vec<(String, Record)> {
     let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in history
@@ -65,8 +65,8 @@ fn is_possibly_applied_write(record: &Record) -> bool {
     record.action.is_write() && may_have_succeeded && !is_unanswered_forbidden_removal(record)
 }
 
-/// Checks a key that the listing omits. Returns an error description if `writes`, the writes to
-/// that key, prove that it should have been listed.
+/// Checks a key that the listing omits. `writes` are the writes to that key. Returns a description
+/// of the problem if they prove that the key should have been listed.
 fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     let is_surviving_earlier_put = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
@@ -95,7 +95,8 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
     })
 }
 
-/// Returns an error description if a listed version should not have been listed.
+/// Checks a key that the listing contains. Returns a description of the problem if `listed_version`
+/// should not have been listed.
 fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value) -> Option<String> {
     let stores_listed_version = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed_version);
     let Some(put) = writes

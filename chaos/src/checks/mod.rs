@@ -1,5 +1,5 @@
-//! The checkers for the invariants that `docs/TESTING.md` numbers I1, I2 and so on. `check` runs
-//! the checkers that need only the history of client operations.
+//! The checkers for the invariants that `docs/TESTING.md` lists as I1, I2 and so on. `check` runs
+//! those checkers that need only the history of client operations.
 
 pub mod availability;
 pub mod convergence;
@@ -19,8 +19,8 @@ use crate::load::history::{Outcome, Record};
 use register::LinearizabilityVerdict;
 use std::collections::BTreeMap;
 
-/// Returns all violations in a history. If a key has too many possible operation orders to check
-/// for linearizability, that also counts as a violation.
+/// Returns all violations in a history. The linearizability check gives up on a key whose
+/// operations have too many possible orders. That also counts as a violation.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for record in history {

@@ -10,8 +10,8 @@ use crate::load::history::{Action, Outcome, Record};
 use std::collections::BTreeMap;
 
 /// Returns a violation for each request that was wrongly allowed or wrongly denied. The requests
-/// come from two test users: the "guest" in `load::permissions` and the "visitor" in
-/// `load::sharing`.
+/// come from two test users. The "guest" in `load::permissions` is repeatedly enabled and disabled.
+/// The "visitor" in `load::sharing` gets access through a changing bucket policy.
 pub fn check_permissions(history: &[Record]) -> Vec<Violation> {
     let mut changes_and_requests_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> =
         BTreeMap::new();

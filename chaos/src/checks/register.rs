@@ -1,16 +1,18 @@
 //! Checks that the operations on one key are linearizable. The key is modelled as a register that
 //! supports read, write, conditional write and delete. The register's value is an object version.
 //!
-//! The search walks the history in time order (just-in-time linearization, Lowe 2017; based on Wing
-//! and Gong 1993). An operation is pending from its request until its response. Each search state
-//! holds a possible register value, and the pending operations that were applied to reach that
-//! value.
+//! The check searches for a valid order of the operations. It walks the history in time order
+//! (just-in-time linearization, Lowe 2017; based on Wing and Gong 1993). An operation is pending
+//! from its request until its response. Each search state holds a possible register value, and the
+//! pending operations that were applied to reach that value.
 //!
 //! An operation with an unknown outcome, such as a timeout, stays pending forever and may never
-//! take effect. Two rules limit the number of states that such operations create. First, a state is
-//! dropped if another state reaches the same value with only some of its unknown-outcome
-//! operations. Second, if no client can tell two unknown-outcome writes apart, they are applied in
-//! the order in which they started.
+//! take effect. Two rules limit the number of states that such operations create:
+//!
+//! - A state is dropped if another state reaches the same value with a subset of its
+//!   unknown-outcome operations.
+//! - If no client can tell two unknown-outcome writes apart, they are applied in the order in which
+//!   they started.
 //!
 //! With versioning, a write hides the previous version. If the newest version is permanently
 //! removed, an earlier one becomes visible again. This can be any remaining version, except one
@@ -25,7 +27,7 @@ use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 /// Maximum number of search states at one point in the history. Beyond this limit, the search gives
-/// up with `Verdict::Undecided`, which fails the run.
+/// up with `LinearizabilityVerdict::Undecided`, which fails the run.
 const STATES_MAX: usize = 200_000;
 
 /// The result of the linearizability search.
@@ -122,9 +124,9 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<RegisterOperation<'a>> {
         .iter()
         .filter_map(|record| referenced_version(record))
         .collect();
-    // `merge_unobserved_versions` treats all versions that no client observed as one. Exclude
-    // acknowledged versions that a lifecycle rule may expire, by marking them as observed. The
-    // search can then detect that such a version disappeared too early.
+    // `merge_unobserved_versions` treats all versions that no client observed as one. An
+    // acknowledged version that a lifecycle rule may expire must stay distinct, so mark it as
+    // observed. The search can then detect that it disappeared too early.
     let acknowledged_records = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
@@ -148,8 +150,8 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<RegisterOperation<'a>> {
             continue;
         };
         // If the history contains version removals, ignore the precondition of a write with an
-        // unknown outcome. The search may apply that write late, when the removal of a newer
-        // version first exposes it. By then, its precondition may no longer hold.
+        // unknown outcome. Such a write may stay hidden until a newer version is removed, and the
+        // search may apply it only then. By that time, its precondition may no longer hold.
         if let RegisterEffect::Write { condition, .. } = &mut effect
             && has_removals
             && !has_known_outcome
@@ -185,8 +187,9 @@ fn referenced_version(record: &Record) -> Option<Value> {
     }
 }
 
-/// Maps all unobserved versions to `Value(1)`, and all unobserved delete markers to `Value(0)`,
-/// since no client can tell them apart. This reduces the number of search states.
+/// Maps all unobserved object versions to `Value(1)`, and all unobserved delete markers to
+/// `Value(0)`. No client can tell the merged versions apart, and merging them reduces the number of
+/// search states.
 fn merge_unobserved_versions(
     effect: RegisterEffect,
     observed_versions: &HashSet<Value>,
@@ -254,7 +257,8 @@ fn effect_of(record: &Record) -> Option<(RegisterEffect, bool)> {
 /// Returns the possible register values after `effect`. The list is empty if the effect is
 /// impossible while the register holds `register_value`.
 ///
-/// If the effect removes the newest version, `possible_newest_versions` supplies the result.
+/// If the effect removes the newest version, returns the result of calling
+/// `possible_newest_versions` with that version.
 fn apply_effect(
     effect: RegisterEffect,
     register_value: Option<Value>,
@@ -419,9 +423,13 @@ fn find_reachable_states(
 
 /// The search states visited so far.
 ///
-/// State A dominates state B if B adds nothing to A but further unknown-outcome operations. That
-/// is, both have the same register value and have applied the same known-outcome operations, and
-/// A's unknown-outcome operations are a subset of B's. A then leads to every outcome that B does.
+/// State A dominates state B if:
+///
+/// - both have the same register value;
+/// - both have applied the same known-outcome operations; and
+/// - A has applied a subset of B's unknown-outcome operations.
+///
+/// B can then be skipped, because A can explain any later operation that B can.
 #[derive(Default)]
 struct VisitedStates {
     unknown_op_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>>,

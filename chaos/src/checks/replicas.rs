@@ -17,16 +17,16 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between polls of the replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time for which any replica may be missing from the voters of any group. No fault affects
-/// a replica for this long.
+/// Maximum time for which a replica may be missing from the voters of any group. This is longer
+/// than any injected fault.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long, and at least how many times, to check whether idle replicas have reached the same log
-/// index. The check fails only once both limits are reached. A timeout alone is not enough, because
-/// a single attempt can be slow: it computes the digest of large tables.
+/// Timeout and minimum number of attempts when waiting for idle replicas to reach the same log
+/// index. The wait fails only once both limits are reached. A timeout alone is not enough, because
+/// a single attempt computes digests of large tables and can be slow.
 const CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS: (Duration, u32) = (Duration::from_secs(20), 4);
 
-/// Records the leader of each metadata group and term, and the violations seen while polling the
-/// replicas.
+/// Records the leader of each metadata group (Raft group) in each term, and the violations seen
+/// while polling the replicas.
 #[derive(Clone, Debug, Default)]
 pub struct ElectionMonitor {
     leader_by_group_and_term: BTreeMap<(MetaGroupId, u64), u64>,

@@ -1,6 +1,7 @@
-//! Checks the history of a versioned bucket. An object version must never change, and must exist
-//! until it is removed, regardless of other writes to its key. To check this, [`version_histories`]
-//! models each version as a register that is written once and deleted at most once.
+//! Checks the history of client operations on a versioned bucket. An object version must never
+//! change, and must exist until it is removed, regardless of other writes to its key. To check
+//! this, [`version_histories`] models each version as a register that is written once and deleted
+//! at most once. Each such register must be linearizable.
 //!
 //! A version that Object Lock protects must never be removed (invariant I11 in `docs/TESTING.md`).
 //!
@@ -55,8 +56,8 @@ pub fn is_unanswered_forbidden_removal(record: &Record) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
-/// Value of a version's register while the version (an object or a delete marker) exists. A
-/// constant is enough, because the clients verify the content when they read it.
+/// Value of a version's register while the version (an object or a delete marker) exists. One
+/// constant serves for all versions, because the clients verify the content when they read it.
 const VERSION_PRESENT: Value = Value(1);
 
 /// Returns a separate history for each version that was read or removed by its id. The version is
@@ -171,8 +172,8 @@ pub fn check_removals_and_listings(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Returns a problem if `record` is a version removal whose outcome contradicts the version's
-/// Object Lock setting. A forbidden removal may report success only if a permitted request may
+/// Describes the problem if `record` is a version removal whose outcome contradicts the version's
+/// Object Lock setting. A forbidden removal may report success only if a permitted request could
 /// already have removed the version.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removed_version()?;
@@ -188,9 +189,9 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         {
             Some("removed a locked version")
         }
-        // Clients from `FIRST_EXEMPT_CLIENT_ID` up may connect through the fault-injecting proxy,
-        // which can corrupt a request's credentials. Their requests can therefore be rejected
-        // legitimately.
+        // Clients with ids of `FIRST_EXEMPT_CLIENT_ID` or higher may connect through a
+        // fault-injecting proxy. The proxy can corrupt a request's credentials, so the gateway may
+        // be right to reject their requests.
         Outcome::Rejected
             if !is_forbidden_removal(record) && record.client < FIRST_EXEMPT_CLIENT_ID =>
         {

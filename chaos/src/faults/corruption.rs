@@ -96,8 +96,8 @@ impl DiskSnapshot {
     }
 
     /// Simulates lost writes by reverting some blocks that have changed since the snapshot. If
-    /// `should_misdirect` is set, also writes each reverted block's new content to another block of
-    /// the same segment. Returns a description of what was done.
+    /// `should_misdirect` is set, also writes the lost data to another block of the same segment.
+    /// Returns a description of what was done.
     pub fn lose_writes(&self, should_misdirect: bool, rng: &mut StdRng) -> Result<String> {
         let mut changed_blocks = Vec::new();
         for (path, old_content) in &self.0 {

@@ -35,13 +35,14 @@ const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
     (Duration::from_millis(80), Duration::from_millis(20));
 /// Number of attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// An injected crash makes a gateway exit the Nth time that it reaches a chosen failpoint (the
-/// crash point). N is random, and this is its maximum. It is large enough for the crash to hit any
-/// of a stripe's 14 shard writes.
+/// A gateway that is set up to crash exits the Nth time that it reaches a chosen failpoint. N is
+/// random, up to this maximum. The maximum is large enough for the crash to hit any of a stripe's
+/// 14 shard writes.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
-/// A small cluster has fewer nodes than a full stripe has shards. It must recover from one fault
-/// that affects shards before the next is injected. This is the maximum wait for that recovery.
+/// Maximum wait for a small cluster to recover from a fault that affects shards. The next such
+/// fault is injected only after that recovery. A small cluster has fewer nodes than a full stripe
+/// has shards.
 const SMALL_CLUSTER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Record of a fault injection.
@@ -50,7 +51,7 @@ pub struct InjectedFault {
     pub kind: FaultKind,
     /// Name of the affected process.
     pub victim: String,
-    /// Start time, in µs on the clock of the operation history.
+    /// Start time in µs, on the same clock as the history of client operations.
     pub at: u64,
     /// End time in µs. For a fault without a duration, such as a kill, this is just after the start
     /// time.
@@ -75,9 +76,9 @@ enum UndoAction {
 /// Injects the planned faults, and returns when the last one has ended. Their start offsets are
 /// relative to the time of this call.
 ///
-/// A fault that is planned for a metadata replica is redirected, two times in three, to the current
-/// leader of a random metadata group. This cannot make two replicas faulty at once, because the
-/// plan never overlaps two replica faults.
+/// Two out of three faults that are planned for a metadata replica are redirected to the current
+/// leader of a random metadata group (Raft group). This cannot make two replicas faulty at once,
+/// because the plan never overlaps two replica faults.
 pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -185,8 +186,8 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     false
 }
 
-/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes. That is the
-/// most nodes on which the faults of one run destroy data.
+/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes. The faults of
+/// one run destroy data on at most that many nodes.
 async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
     let rows_result = fetch_all_stripes(metadata).await;
     rows_result.is_ok_and(|rows| {
@@ -378,9 +379,9 @@ fn start_partition(
         .filter(|name| *name != victim)
         .collect();
     match rng.random_range(0..6) {
-        // Cut the victim off from the processes of one role only. This covers two hard cases. A
-        // stale leader may remain reachable by the gateways. Or a leader may execute a request, but
-        // its response is lost.
+        // Cut the victim off from the processes of one role only. This covers two hard cases for
+        // metadata leaders: a deposed leader that the gateways can still reach, and a leader that
+        // executes a request but cannot deliver the response.
         0..3 => {
             let candidate_roles = if victim.starts_with("gateway") {
                 ["meta", "node"]

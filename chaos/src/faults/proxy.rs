@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 /// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Average number of forwarded chunks per delay, per dropped connection, and per bit flip, in that
-/// order. Bits are flipped only in requests.
+/// How rare each fault is: on average, one forwarded chunk in this many is affected. The entries
+/// are for (delay, dropped connection, bit flip). Bits are flipped only in requests.
 const CHUNKS_PER_FAULT: (u32, u32, u32) = (40, 400, 200);
 /// A delayed chunk is held back for a random time in this range.
 const DELAY_RANGE_MS: std::ops::Range<u64> = 5..400;

@@ -3,8 +3,8 @@
 //!
 //! A client stores new objects throughout the test. Each host is killed and restarted in turn. One
 //! host is also wiped, which deletes all its data. While a host is down, every acknowledged object
-//! must be readable and new PUTs must succeed. The next host is killed once the cluster reports
-//! that it is healthy and tolerates another node failure.
+//! must be readable and new PUTs must succeed. The next host is killed only after the cluster
+//! reports that it is healthy and can tolerate a node failure again.
 
 mod machines;
 
@@ -28,7 +28,7 @@ use tenfour_report::verdict::{Severity, Verdict};
 use tenfour_types::{NodeId, Shape};
 use tokio::time::{Instant, sleep};
 
-/// Object sizes in bytes, used in rotation. Every `LARGE_OBJECT_INTERVAL` objects, one has
+/// Object sizes in bytes, used in rotation. One object in every `LARGE_OBJECT_INTERVAL` has
 /// `LARGE_OBJECT_BYTES` instead, so that it spans two stripes.
 const OBJECT_SIZES: [u64; 6] = [1, 4096, 20_000, 100_000, 300_000, 1 << 20];
 const LARGE_OBJECT_INTERVAL: u64 = 100;
@@ -102,8 +102,8 @@ async fn lose_hosts_and_grow(
     workload: &Workload,
 ) -> Result<()> {
     workload.verify_puts_and_reads("three hosts").await?;
-    // Another host is killed after the wiped one. Reads then succeed only if the wiped host's
-    // shards were rebuilt.
+    // The wiped host is not the last one to be killed. With the next host down, reads succeed only
+    // if the wiped host's shards were rebuilt.
     for host_number in 1..=INITIAL_HOST_COUNT {
         kill_host_and_verify(hosts, metadata, workload, host_number).await?;
         if host_number == WIPED_HOST_NUMBER {

@@ -3,8 +3,8 @@
 //! Nothing writes to a buffer after its read has returned or was cancelled (I14).
 //!
 //! After each read, the buffer is filled with `CANARY_BYTE` and left unused for several seconds.
-//! That outlasts most injected node pauses, so a late write from a paused node would show. The
-//! buffer must be unchanged when it is reused.
+//! The buffer must be unchanged when it is reused. The wait outlasts most injected node pauses, so
+//! it catches a late write from a node that was paused.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::violation::Violation;
@@ -23,7 +23,7 @@ const BUCKET: &str = "chaos-direct";
 const OBJECT_COUNT: u64 = 3;
 /// Not a multiple of the block size, so that the last shard has padding.
 const OBJECT_BYTES: usize = (3 << 19) + 1000;
-/// Length of the shortest range for which gateways use a direct read by default.
+/// Length of the shortest range that gateways serve as a direct read by default.
 const RANGE_BYTES_MIN: usize = 1 << 20;
 const BUFFER_BYTES: usize = OBJECT_BYTES.next_multiple_of(4096);
 const BUFFER_COUNT: usize = 24;
@@ -32,17 +32,18 @@ const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
 /// One read in five is cancelled, after a random delay in this range.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of reads that `connect_and_store_objects` makes until one is served directly. On a loaded machine,
-/// even healthy nodes can respond late, and the gateway then sends the data itself.
+/// Maximum number of reads that `connect_and_store_objects` tries until one is served directly. One
+/// attempt is not enough: on a loaded machine even healthy nodes can respond late, and the gateway
+/// then sends the data itself.
 const INITIAL_READ_ATTEMPTS_MAX: u64 = 6;
 
 pub struct DirectReader {
     client: Client,
     endpoint: String,
     rng: StdRng,
-    /// Buffers filled with `CANARY_BYTE`, least recently used first. They take up the client's
-    /// whole buffer pool. After a cancelled read, a new allocation must therefore return that
-    /// read's memory.
+    /// Buffers filled with `CANARY_BYTE`, least recently used first. Together they take up the
+    /// client's whole buffer pool. The first allocation after a cancelled read therefore gets the
+    /// memory of that read.
     buffers: VecDeque<Buffer>,
     report: DirectReadReport,
 }
@@ -196,7 +197,7 @@ impl DirectReader {
     }
 }
 
-/// Stores objects whose keys are the numbers `0..count`.
+/// Stores objects whose keys are the numbers `0..object_count`.
 pub(crate) async fn put_objects(
     client: &Client,
     bucket: &str,

@@ -1,5 +1,5 @@
-//! Workload for objects that a lifecycle rule expires after one day. It runs in the cluster
-//! simulator, which shortens a day to `LIFECYCLE_DAY`.
+//! Workload for objects that a lifecycle rule expires after one day. The workload runs only in the
+//! cluster simulator, which shortens a day to `LIFECYCLE_DAY`.
 
 use crate::cluster;
 use crate::load::endpoint::BUCKET;
@@ -40,9 +40,9 @@ fn now_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Lifecycle rules use the time that is stored in the cluster's metadata. This task updates that
-/// time at the start of each `LIFECYCLE_DAY`. The metadata leader does so only twice a minute,
-/// which is too seldom for days this short.
+/// Updates the time stored in the cluster's metadata at the start of each `LIFECYCLE_DAY`.
+/// Lifecycle rules are evaluated against that time. The metadata leader updates it only twice a
+/// minute, which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = LIFECYCLE_DAY.as_millis() as u64;
     loop {
@@ -88,9 +88,8 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     {
         writes_by_key.entry(&record.key).or_default().push(record);
     }
-    // An object that was overwritten before its earliest expiry time cannot expire. Most objects
-    // are overwritten that early, so omitting their expirations saves the history checkers
-    // thousands of cases.
+    // An object that was overwritten before its earliest expiry time cannot expire, so omit its
+    // expiration. This applies to most objects, and saves the history checkers thousands of cases.
     let is_overwritten_before = |record: &Record, deadline_us: u64| {
         let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done

@@ -228,7 +228,7 @@ pub struct Record {
     /// Time just before the request was sent, in µs.
     #[serde(rename = "began")]
     pub start_us: u64,
-    /// Time when the response had arrived, in µs.
+    /// Time just after the response arrived, in µs.
     #[serde(rename = "ended")]
     pub end_us: u64,
     pub outcome: Outcome,

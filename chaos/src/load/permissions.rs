@@ -23,7 +23,8 @@ const CHANGE_INTERVAL_RANGE_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the guest's requests to one gateway.
 const REQUEST_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Client id of the admin. The guest's clients, one per gateway, take the next ids.
+/// The admin's client id in the recorded history. The guest has one client per gateway, and those
+/// clients take the following ids.
 const ADMIN_CLIENT_ID: u16 = 3000;
 const GUEST_SECRET_KEY: &str = "a-guest-and-no-more";
 const MULTI_OBJECT_GET_HEADERS: [(&str, &str); 2] = [
@@ -235,8 +236,8 @@ impl GuestClient<'_> {
     }
 }
 
-/// Classifies the error of a guest's read. A missing key counts as success, because it shows that
-/// the request was authorized.
+/// Classifies the error of a guest's read. The guest reads an object that does not exist, so a
+/// not-found error counts as success: it shows that the request was authorized.
 fn classify_guest_read_error(error: &ClientError) -> Outcome {
     match error_code(error) {
         "NoSuchKey" | "BundleKeyNotFound" => Outcome::Done,

@@ -1,6 +1,8 @@
 //! Registry of all object versions that the clients of a test run have tried to store, with their
-//! ETags and S3 version ids. Each version is identified by a `Value`, a unique number that
-//! determines its content.
+//! ETags and S3 version ids.
+//!
+//! The workload identifies each version by a `Value`, a unique number that determines the version's
+//! content.
 
 use crate::load::value::Value;
 use std::collections::HashMap;
@@ -16,7 +18,8 @@ pub struct VersionRegistry(Arc<Mutex<RegistryState>>);
 struct RegistryState {
     key_and_value_by_etag: HashMap<String, (String, Value)>,
     etag_by_value: HashMap<Value, String>,
-    /// Each key's values with their S3 version ids, in the order in which the ids were recorded.
+    /// For each object key, its values and their S3 version ids, in the order in which they were
+    /// recorded.
     version_ids_by_key: HashMap<String, Vec<(Value, String)>>,
 }
 
@@ -31,7 +34,7 @@ impl VersionRegistry {
         state.etag_by_value.insert(value, etag);
     }
 
-    /// Records the version id that the store reported for `value` under `key`. Fails if that value
+    /// Records the version id that the S3 API reported for `value` under `key`. Fails if that value
     /// already has another id, or if that id belongs to another value.
     pub fn record_version_id(
         &self,

@@ -1,6 +1,6 @@
-//! Bucket policy workload. An admin client repeatedly changes which operations a bucket policy
-//! allows to a test user (the visitor). Meanwhile the visitor attempts all operations through every
-//! gateway.
+//! Bucket policy workload. An admin client repeatedly changes a bucket's policy, and with it the
+//! operations that a test user (the visitor) may perform. Meanwhile the visitor attempts all
+//! operations through every gateway.
 //!
 //! A policy change with an unknown outcome may take effect much later, which leaves the bucket's
 //! policy uncertain. After such a change, the workload therefore switches to a new bucket.
@@ -25,7 +25,8 @@ const POLICY_CHANGE_INTERVAL_RANGE_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the visitor's requests to one gateway.
 const REQUEST_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Client id of the admin. The visitor's clients, one per gateway, take the next ids.
+/// The admin's client id in the recorded history. The visitor has one client per gateway, and those
+/// clients take the following ids.
 const ADMIN_CLIENT_ID: u16 = 3100;
 /// Access key and secret key of the visitor.
 const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
@@ -90,8 +91,8 @@ fn create_s3_client(
     .ok()
 }
 
-/// Builds a policy that allows the visitor exactly `allowed_operations`. Returns `None` if the
-/// policy would have no statements.
+/// Builds a policy that allows the visitor to perform exactly `allowed_operations`. Returns `None`
+/// if the policy would have no statements.
 ///
 /// By default, the policy has one Allow statement per operation. With `use_deny_statements`, it
 /// allows everything, and has one Deny statement for each forbidden operation.

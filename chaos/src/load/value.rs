@@ -53,7 +53,7 @@ impl Value {
         self.0 % (1 << LENGTH_BITS)
     }
 
-    /// Returns the generator of the value's content.
+    /// Returns a generator for the bytes of the object.
     pub fn pattern(self) -> Pattern {
         Pattern::new(self.0, self.object_bytes())
     }
@@ -68,7 +68,7 @@ impl Value {
         BASE64_STANDARD.encode(Md5::digest(self.pattern().to_bytes()))
     }
 
-    /// Returns the ETag of a multipart upload whose parts end at the offsets `part_end_offsets`.
+    /// Returns the ETag of a multipart upload whose parts end at `part_end_offsets`.
     pub fn multipart_etag(self, part_end_offsets: &[usize]) -> String {
         let content = self.pattern().to_bytes();
         let part_starts = std::iter::once(0).chain(part_end_offsets.iter().copied());

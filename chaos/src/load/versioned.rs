@@ -1,9 +1,10 @@
 //! HTTP client for the workload's versioned bucket. This module also defines that bucket's keys,
-//! some of which use Object Lock. A `Value` is a unique number that identifies an object version or
-//! a delete marker.
+//! some of which use Object Lock.
 //!
-//! Requests are never retried, and all bytes read are verified. A version's S3 version id is
-//! recorded when first seen, and must never change.
+//! Requests are never retried, and all bytes read are verified.
+//!
+//! The workload identifies each object version and delete marker by a `Value`, a unique number. The
+//! corresponding S3 version id is recorded when first seen, and must never change.
 
 use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, ListedVersion, Outcome};
@@ -22,7 +23,7 @@ pub const LOCKED_KEYS: [(&str, ObjectLockKind); 3] = [
     ("governed/0", ObjectLockKind::Governance),
     ("compliant/0", ObjectLockKind::Compliance),
 ];
-/// A retention date that no run will reach.
+/// A retention date that no test run will reach.
 const RETAIN_UNTIL_DATE: &str = "2099-01-01T00:00:00Z";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +52,7 @@ pub fn keys() -> Vec<String> {
         .collect()
 }
 
-/// Whether a key in the history belongs to the versioned bucket.
+/// Whether `key` belongs to the versioned bucket.
 pub fn is_versioned_key(key: &str) -> bool {
     key.starts_with("version/") || lock_kind_for_key(key).is_some()
 }
@@ -102,7 +103,8 @@ impl VersionedBucketClient {
         Ok(())
     }
 
-    /// Stores a value as a new version, with the object lock configured for its key.
+    /// Writes the content of `value` as a new version of `key`. If the key is in `LOCKED_KEYS`, the
+    /// version is locked.
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
         self.version_registry.register(key, value, etag.clone());
@@ -126,7 +128,7 @@ impl VersionedBucketClient {
             _ => None,
         };
         let md5 = value.content_md5();
-        // A PUT with object lock settings requires a checksum.
+        // S3 requires a checksum on a PUT with Object Lock headers.
         let mut headers = [&[("content-md5", &*md5)], lock_headers].concat();
         match (condition, &expected_etag) {
             (Condition::Absent, _) => headers.push(("if-none-match", "*")),
@@ -175,8 +177,10 @@ impl VersionedBucketClient {
         }
     }
 
-    /// Reads the given version, or the current object if `version` is `None`. S3 responds with 405
-    /// if the requested version is a delete marker, which counts as observing that marker.
+    /// Reads the given version, or the current object if `version` is `None`.
+    ///
+    /// If the version is a delete marker, S3 responds with 405. That counts as a successful read of
+    /// the delete marker.
     pub async fn get(&self, key: &str, version: Option<Value>) -> Outcome {
         self.read_and_verify("GET", key, version).await
     }
@@ -375,9 +379,10 @@ impl VersionedBucketClient {
         ))
     }
 
-    /// Fetches all pages of a listing. `pagination_params` pairs XML element names with query
-    /// parameter names. To request the next page, each element's text in the previous page is sent
-    /// as its parameter.
+    /// Fetches all pages of a listing.
+    ///
+    /// Each entry of `pagination_params` is (XML element, query parameter). The request for the
+    /// next page sets that parameter to the element's text from the previous page.
     async fn fetch_all_pages(
         &self,
         query: &[(&str, &str)],
@@ -428,7 +433,7 @@ fn first_element_text<'a>(xml: &'a str, element_name: &str) -> Option<&'a str> {
         .map(|(text, _)| text)
 }
 
-/// Returns the content of every element with this name.
+/// Returns the text between the start and end tags of every element with this name.
 fn all_element_contents<'a>(xml: &'a str, element_name: &str) -> Vec<&'a str> {
     let (start_tag, end_tag) = (format!("<{element_name}>"), format!("</{element_name}>"));
     xml.split(&start_tag)
@@ -464,8 +469,8 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
     }
 }
 
-/// Classifies a read error by its HTTP status. `requested_version` is the requested version, if any. A 404
-/// may lack an S3 error code, because HEAD responses have no body.
+/// Classifies a read error by its HTTP status. A 404 may lack an S3 error code, because HEAD
+/// responses have no body.
 fn classify_read_error(error: &ClientError, requested_version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),

@@ -23,15 +23,17 @@ use tokio::time::{Instant, sleep, timeout};
 const HOT_KEY_COUNT: u32 = 8;
 /// Number of rarely accessed keys.
 const COLD_KEY_COUNT: u32 = 60;
-/// Number of keys that are written once, early in the run, and then only read. They must stay
-/// readable while the other objects in their stripes are replaced.
+/// Number of keys that are written once, early in the run, and then only read. Their objects are
+/// small, and share stripes with other objects. They must stay readable while those other objects
+/// are overwritten.
 const WRITE_ONCE_KEY_COUNT: u32 = 8;
 /// Size of an object that is small enough to share a stripe with other objects.
 const SMALL_OBJECT_BYTES: u64 = 4 << 10;
-/// Maximum object size in the versioned bucket, where replaced versions keep using space.
+/// Maximum object size in the versioned bucket. It is small because noncurrent versions keep using
+/// space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// Operations pick a version id from this many of the key's newest versions. Older versions are
-/// read only at the end of the run.
+/// An operation on a specific version picks it from this many of the key's newest versions. Older
+/// versions are read only at the end of the run.
 const RECENT_VERSION_COUNT: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,7 +90,7 @@ pub fn keys() -> Vec<String> {
 
 /// A client that runs random operations against one gateway, and records them in the history.
 pub struct WorkloadClient {
-    /// Client id, which is embedded in every value that this client writes.
+    /// Embedded in every value that this client writes.
     pub client_id: u16,
     pub endpoint: Endpoint,
     pub recorder: HistoryRecorder,
@@ -120,8 +122,8 @@ impl WorkloadClient {
         self
     }
 
-    /// Makes this client send its batch requests through `endpoint`, which should be a
-    /// native-protocol (RDMA) connection to the same gateway. Over HTTP, the client library would
+    /// Makes this client send its batch requests through `endpoint`. That endpoint should connect
+    /// to the same gateway over the native (RDMA) protocol. Over HTTP, the client library would
     /// split each batch into single requests.
     pub fn with_batch_endpoint(mut self, endpoint: Endpoint) -> Self {
         self.batch_endpoint = endpoint;
@@ -284,8 +286,8 @@ impl WorkloadClient {
         (key, action)
     }
 
-    /// Chooses an action for a key that uses Object Lock. Writes are rare, since the key's versions
-    /// cannot be deleted. Attempts to remove versions are frequent.
+    /// Chooses an action for a key that uses Object Lock. Writes are rare, because locked versions
+    /// accumulate. Attempts to delete a version are frequent.
     fn choose_locked_key_action(&mut self, key: &str) -> Action {
         match self.rng.random_range(0..100) {
             0..12 => self.put_version_action(Condition::None),
@@ -348,7 +350,7 @@ impl WorkloadClient {
         }
     }
 
-    /// Returns a new value of random size, usually small.
+    /// Returns a new value whose object has a random size, usually small.
     fn random_value(&mut self) -> Value {
         let max_bytes = match self.rng.random_range(0..100) {
             0..50 => 4 << 10,

@@ -1,10 +1,13 @@
 //! `tenfour-chaos split`: splits a large metadata group in two under client load. A metadata group
 //! is a Raft group that stores the metadata of a subset of the objects.
 //!
-//! The test fills the group with synthetic objects (module `objects`), by writing them directly to
-//! the tables of the stopped replicas (module `tables`). It then restarts the cluster, starts
-//! clients that retry failed requests, and runs `tenfour admin split-group`. The module `progress`
-//! monitors the split, and `verify` checks that every object is in one of the two groups.
+//! The test:
+//!
+//! 1. fills the group with synthetic objects, by writing them directly to the tables of the stopped
+//!    replicas (`objects.rs`, `tables.rs`);
+//! 2. restarts the cluster, and starts clients that retry failed requests;
+//! 3. runs `tenfour admin split-group`, and monitors the split (`progress.rs`);
+//! 4. checks that every object is in one of the two groups (`verify.rs`).
 //!
 //! `docs/TESTING.md` defines the invariant ids, such as I7 (availability) and I9 (process
 //! stability).
@@ -77,7 +80,7 @@ struct SplitReport {
     progress: SplitProgress,
     client_stats: RetryingClientStats,
     object_counts_by_group: BTreeMap<MetaGroupId, u64>,
-    /// Disk usage of the largest replica directory at the end of the run.
+    /// Disk usage of the largest metadata replica's directory at the end of the run.
     final_disk_bytes: u64,
     violations: Vec<Violation>,
 }

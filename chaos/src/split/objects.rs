@@ -1,14 +1,13 @@
 //! Synthetic objects for filling a metadata group, which is a Raft group that stores object
 //! metadata.
 //!
-//! Each object is empty. Its metadata is padded to the size that a real small object needs. Small
-//! objects share a stripe, so that size includes a share of the stripe's metadata.
+//! Each object is empty, but its metadata is padded to the size that a real small object needs.
 //!
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
 //!
-//! Like a gateway, the test sends its commands under a metadata lease. A command's id consists of
-//! the lease id and a sequence number.
+//! Like a gateway, the test holds a metadata lease, which identifies its session with the metadata
+//! service. A command's id consists of the lease id and a sequence number.
 
 use crate::cluster::{Cluster, create_bucket};
 use anyhow::{Context, Result, bail, ensure};
@@ -29,8 +28,8 @@ pub(super) const BUCKET: &str = "filled";
 const EMPTY_MD5: [u8; 16] = [
     0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42, 0x7e,
 ];
-/// Sequence number of the first synthetic command. It is higher than that of any ordinary command
-/// sent under the same metadata lease.
+/// Sequence number of the PUT command for object number 0. It is higher than that of any ordinary
+/// command sent under the same metadata lease.
 const FIRST_COMMAND_SEQUENCE: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
@@ -40,8 +39,8 @@ pub(super) struct SyntheticObjects {
     pub(super) object_count: u64,
     /// One past the last object number.
     pub(super) end_number: u64,
-    /// Every object key hashes to a key slot. This holds the metadata group that owned each slot
-    /// before the split.
+    /// The metadata group that owned each key slot before the split. A key slot is a hash range of
+    /// object keys.
     group_by_key_slot: Vec<MetaGroupId>,
     modified_ms: u64,
 }
@@ -61,8 +60,8 @@ pub(super) fn etag() -> ETag {
 
 impl SyntheticObjects {
     /// Creates the bucket, acquires a metadata lease, and commits the first object as a gateway
-    /// would. That commit registers the lease with the metadata group. The group then accepts the
-    /// commands for the other objects, which use the same lease.
+    /// would. That commit registers the lease with the metadata group, so the group will accept the
+    /// commands for the other objects.
     pub(super) async fn create(cluster: &Cluster, object_count: u64) -> Result<Self> {
         let http_endpoint = cluster
             .http_endpoints
@@ -149,9 +148,9 @@ impl SyntheticObjects {
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // This header pads the manifest (the object's metadata record). It stands for what
-                // a real small object would add: the location of its data, and a tenth of a
-                // stripe's metadata.
+                // This header pads the manifest (the object's metadata record) to a realistic size.
+                // A real small object would also store the location of its data. It would share a
+                // stripe with other objects, and account for a tenth of that stripe's metadata.
                 header(
                     "x-amz-meta-origin",
                     format!(
@@ -183,8 +182,8 @@ impl SyntheticObjects {
 
     /// Builds a command that acknowledges the replies to all PUTs up to `last_object_number`.
     ///
-    /// The metadata group caches replies to deduplicate retries. The command advances the lease's
-    /// watermark, the sequence number below which the group may discard them.
+    /// The metadata group caches replies to deduplicate retries. It may discard the replies whose
+    /// sequence numbers are below the lease's watermark. This command advances that watermark.
     pub(super) fn watermark_command(&self, last_object_number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
             commands_below: FIRST_COMMAND_SEQUENCE + last_object_number + 1,

@@ -1,5 +1,8 @@
 //! Monitors the split of a metadata Raft group. Records the duration of each phase and the
 //! replicas' resource usage. If requested, also kills the group's leader during the split.
+//!
+//! A split has three phases: copy the group, bootstrap the new group from the copy, and trim the
+//! rows that each group no longer owns.
 
 use super::tables::replica_dirs;
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
@@ -19,8 +22,8 @@ use tenfour_types::MetaGroupId;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// With `--kill-leader`, maximum time to wait in the copy phase before killing the group's leader.
-/// The leader is killed sooner if a replica finishes copying.
+/// Maximum time in the copy phase before `--kill-leader` kills the group's leader. The leader is
+/// killed sooner if a replica finishes copying.
 const COPY_PHASE_KILL_DELAY: Duration = Duration::from_secs(30);
 
 /// Observations made during a split.
@@ -66,14 +69,15 @@ impl SplitProgress {
                 Ok(Some(split)) => {
                     progress.add_phase_time(split.phase, time_since_last_poll);
                     if should_kill_leaders && progress.should_kill_leader(&split) {
-                        // Errors are ignored: the group may have no leader at the moment.
+                        // Ignore a failure to kill the leader, because the group may have none at
+                        // the moment.
                         progress.leader_kills.extend(
                             kill_leader(cluster, metadata_client, split.parent, recorder).await,
                         );
                     }
                     format!("{split:?}")
                 }
-                // The query is expected to fail while there is no leader.
+                // Fetching the status is expected to fail while there is no leader.
                 Err(error) => error.to_string(),
             };
             if started_at.elapsed() > timeout {

@@ -16,7 +16,7 @@ use tenfour_metadata::server::bench::ObjectGroup;
 /// Number of PUT commands per batch.
 ///
 /// A metadata group caches the reply to each command, to deduplicate retries. Each batch therefore
-/// ends with a watermark command, which lets the group discard the batch's replies.
+/// ends with an `AdvanceWatermark` command, which lets the group discard the batch's replies.
 const PUTS_PER_BATCH: usize = 4096;
 /// Disk space per object, summed over all replicas. Includes headroom for compaction, and for the
 /// copy of the tables that is made when the metadata group is split.
@@ -24,9 +24,9 @@ const DISK_BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
 const BASE_DISK_BYTES: u64 = 4 << 30;
 const PROGRESS_REPORT_COUNT: u64 = 10;
-/// Directory of the change log. Incremental backups use that log to find the rows that each Raft
-/// entry changed. The directory is removed after the tables are filled, so that the next backup is
-/// a full one.
+/// Directory of the change log, which records the rows that each Raft entry changed. Incremental
+/// backups rely on that log. The directory is removed after the tables are filled, so that the next
+/// backup is a full one.
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.
@@ -36,7 +36,7 @@ pub(super) fn replica_dirs(cluster_dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Fails early if the disk has too little free space for the objects.
+/// Fails if the file system that holds `dir` has too little free space for the objects.
 pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
     let fs_stat =
         rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;

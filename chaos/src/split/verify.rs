@@ -1,6 +1,8 @@
 //! Verifies the test's synthetic objects after a metadata group (a Raft group that stores object
-//! metadata) has been split in two. Each object must be readable, and must be in exactly one of the
-//! two groups. That group's usage counter and listing must include it.
+//! metadata) has been split in two.
+//!
+//! Each object must be readable, and must be in exactly one of the two groups. That group must list
+//! the object, and count it in the bucket's usage.
 //!
 //! `docs/TESTING.md` defines the invariants: no object is lost (I1), listings show what was
 //! acknowledged (I2), and a read returns exactly one version (I3).
@@ -70,11 +72,10 @@ pub(super) async fn verify_objects_after_split(
     Ok((object_counts_by_group, violations))
 }
 
-/// Returns the number of objects that a group lists, and the first listed key that belongs to
-/// another group.
+/// Returns the number of objects that a group lists, and the first misplaced key. A key is
+/// misplaced if it belongs to another group.
 ///
-/// This also detects duplicates: each key belongs to exactly one group, so a key that two groups
-/// list is misplaced in one of them.
+/// This also detects duplicates: if two groups list a key, it is misplaced in one of them.
 async fn count_listed_objects(
     metadata_client: &Metadata,
     group_id: MetaGroupId,

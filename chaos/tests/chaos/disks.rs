@@ -2,7 +2,8 @@
 //! files. The checker compares the disks with the stripe table, which holds the metadata of all
 //! stripes. A shard is orphaned if its stripe is not in that table.
 //!
-//! Each shard is stored as one record in a segment file. The first record starts at offset 8192.
+//! A disk stores its shards in segment files, one record per shard. The first record in a file
+//! starts at offset 8192.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -26,8 +26,9 @@ fn metadata_group_split_survives_load_and_leader_kills() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("\n0 violations"), "{stdout}");
-    // Object keys hash to key slots. The split moves half of group 1's slots to the new group 3, so
-    // each group should hold about half of the objects.
+    // Object keys are hashed into key slots, and each slot belongs to one metadata group. The split
+    // moves half of group 1's slots to the new group 3, so each group should hold about half of the
+    // objects.
     let object_counts = ["metadata group 1", "metadata group 3"].map(|group_label| {
         let count_text = stdout
             .lines()

@@ -17,8 +17,8 @@ use tenfour_types::{NodeId, Scaled};
 /// Timeout for the whole check. Monitoring systems commonly time out remote checks after 10 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// Timeout for a check that is sent to a gateway and runs there. It exceeds `CHECK_TIMEOUT`, so
-/// that the gateway has time to report that its own check timed out.
+/// Timeout for a check that the CLI asks a gateway to run. It exceeds `CHECK_TIMEOUT`, so that the
+/// gateway has time to report that its own check timed out.
 pub const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_millis(9_700);
 
 /// Number of further failures that the cluster must tolerate.
@@ -42,8 +42,8 @@ pub async fn run(session: &Session, required_tolerance: RequiredTolerance) -> Re
     check_result.map(drop).map_err(|_| CheckFailed.into())
 }
 
-/// Formats the result of a check as an output line and as JSON. `outcome` holds a summary on
-/// success, and the problems on failure.
+/// Formats the result of a check as an output line and as JSON. `outcome` holds a summary if the
+/// check passed, and the problems if it failed.
 pub fn format_outcome(outcome: &Result<String>) -> (String, Value) {
     let (label, text) = match outcome {
         Ok(summary) => ("OK", summary.clone()),
@@ -130,9 +130,9 @@ fn evaluate_health(
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // If all metadata replicas are up to date and yet none may fail, the cluster has fewer than
-        // three, as on a single host. Accept this unless the check requires tolerance of node
-        // failures.
+        // No replica failure can be tolerated even though all metadata replicas are up to date. So
+        // the cluster has fewer than three replicas, as on a single host. That passes the check,
+        // unless `--check` requires tolerating a node failure.
         Some(0)
             if required_tolerance.node_failures == 0 && health.are_all_replicas_up_to_date() => {}
         Some(0) => {

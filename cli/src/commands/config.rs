@@ -54,8 +54,8 @@ pub struct NewArguments {
     /// Capacity to use on each disk, such as 18TB [default: the size of its file system].
     #[arg(long, value_name = "SIZE")]
     capacity: Option<String>,
-    /// Number of metadata replicas, placed on the first hosts in --hosts. Five replicas tolerate
-    /// the loss of two [default: 3, or 1 with fewer than three hosts].
+    /// Number of metadata replicas [default: 3, or 1 with fewer than three hosts]. They run on the
+    /// first hosts in --hosts. Five replicas tolerate the loss of two.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
     /// Number of gateways, placed on the last hosts in --hosts. By default every host runs one.
@@ -292,8 +292,7 @@ struct ProcessSummary {
     host: String,
     role: &'static str,
     listen: Vec<String>,
-    /// The addresses on which a node serves clients that read from it directly, bypassing the
-    /// gateway.
+    /// The addresses on which a node serves direct reads, in which clients bypass the gateway.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     client_listen: Vec<String>,
     disks: Option<usize>,
@@ -330,9 +329,9 @@ fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
     })
 }
 
-/// Validates the options that `load_options` returns for each process. Also checks for duplicate
-/// process or disk ids, and for port conflicts between the processes of a host. Returns a summary
-/// of each process.
+/// Validates every process of every host, using `load_options` to get its options. Also checks for
+/// duplicate process or disk ids, and for port conflicts between the processes of a host. Returns a
+/// summary of each process.
 fn validate_hosts(
     shared_config: &SharedConfig,
     load_options: impl Fn(&Host, &'static str) -> Result<Table>,

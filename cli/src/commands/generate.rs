@@ -23,7 +23,7 @@ pub enum GenerateCommand {
     Openapi,
 }
 
-/// Generates the requested output. `cli_definition` is the definition of the whole `tenfour` command line.
+/// Generates the requested output. `cli_definition` describes the whole `tenfour` command line.
 pub fn run(command: GenerateCommand, mut cli_definition: clap::Command) -> Result<()> {
     match command {
         GenerateCommand::Completion { shell } => {

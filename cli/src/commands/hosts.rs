@@ -9,8 +9,8 @@ use tenfour_placement::Node;
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint};
 use tenfour_types::NodeId;
 
-/// Host names by node id. The names come from the configuration file that all hosts share. For
-/// hosts added with `tenfour join`, they come from the `[[host]]` sections stored in the metadata
+/// Host names by node id. The names come from `[[host]]` sections in the configuration file that
+/// all hosts share. For a host added with `tenfour join`, that section is stored in the metadata
 /// service.
 pub struct HostNames(BTreeMap<NodeId, String>);
 
@@ -55,7 +55,8 @@ impl HostNames {
             .or_else(|| node.endpoints.iter().find_map(host_of_endpoint))
     }
 
-    /// Appends the host name to each node id in `sentence`: `n3` becomes `n3 on storage-3`.
+    /// Appends the host name to each node id in `sentence`. For example, `n3` becomes `n3 on
+    /// storage-3`.
     pub fn append_host_names(&self, sentence: &str) -> String {
         let is_separator = |character: char| " ,;:()".contains(character);
         let annotate_word = |word_with_separator: &str| {

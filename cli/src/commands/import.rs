@@ -67,8 +67,8 @@ pub enum ImportCommand {
     /// Detach the bucket from its source now. Copied objects stay. Objects that have not been
     /// copied yet are no longer accessible through the bucket.
     ///
-    /// The bucket keeps recording which keys clients delete, so that a later import does not bring
-    /// those keys back.
+    /// The bucket continues to record which keys clients delete, so that a later import does not
+    /// bring those keys back.
     Cancel {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]

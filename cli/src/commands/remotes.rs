@@ -124,8 +124,8 @@ async fn add_remote(session: &Session, arguments: AddArguments) -> Result<()> {
 
 async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
     match client.request(Method::GET, "", "").send().await {
-        // The credentials are valid, but lack permission to list buckets. Accept them, since they
-        // may be restricted to specific buckets.
+        // The credentials are valid, but lack permission to list all buckets. Accept them, because
+        // they may be restricted to specific buckets.
         Err(RemoteError::ErrorResponse { code, .. }) if code == "AccessDenied" => Ok(()),
         result => result.map(drop),
     }

@@ -1,11 +1,12 @@
 //! A session is the execution context of a command such as `status`, `top` or `admin`. It gives the
-//! command access to the cluster, and receives its output.
+//! command access to the cluster, and receives the command's output.
 //!
 //! A command runs in one of two places:
 //! - the operator's process, which authenticates with the cluster key;
 //! - a gateway, on behalf of an admin API caller.
 //!
-//! To work in both, a command must print and access local resources only through its session.
+//! A command must therefore use its session for all output and for all access to local resources.
+//! Otherwise it would work in only one of the two places.
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
@@ -85,7 +86,8 @@ impl Session {
         self.0.output.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends `text` as output. Also keeps its lines, for the default JSON result.
+    /// Sends `text` as output. Also keeps its lines, because they become the JSON result if the
+    /// command does not call `set_result`.
     pub fn print(&self, text: impl Into<String>) {
         let text = text.into();
         self.lock_output()
@@ -116,15 +118,15 @@ impl Session {
         }
     }
 
-    /// Sets the result that `--json` prints. If a command does not call this, the default result
-    /// lists its text lines under `messages`.
+    /// Sets the result that `--json` prints. If a command does not call this, the result is a JSON
+    /// object whose `messages` field lists the printed lines.
     pub fn set_result(&self, result: Value) {
         self.lock_output().has_json_result = true;
         (self.0.event_sink)(CommandEvent::Result(result));
     }
 
-    /// Ends a command's output and resets it, so that the session can run another command. If the
-    /// command succeeded without calling `set_result`, sends its text lines as the JSON result.
+    /// Resets the output state, so that the session can run another command. If the finished
+    /// command succeeded without calling `set_result`, sends its printed lines as the JSON result.
     pub fn finish_command(&self, has_succeeded: bool) {
         let OutputState {
             text_lines,
@@ -151,7 +153,8 @@ impl Session {
         matches!(self.0.access, ClusterAccess::Gateway(..))
     }
 
-    /// Returns the directory of the cluster, if `tenfour up` runs it on the operator's machine.
+    /// Returns the data directory of the cluster, if `tenfour up` runs the cluster on the
+    /// operator's machine.
     pub fn local_cluster_dir(&self) -> Option<&Path> {
         match &self.0.access {
             ClusterAccess::Direct(ClusterLocation {
@@ -162,7 +165,8 @@ impl Session {
         }
     }
 
-    /// Returns the configuration file through which the cluster is reached.
+    /// Returns the path of the configuration file that says how to reach the cluster. Returns
+    /// `None` for a `tenfour up` cluster, which is located by its data directory.
     pub fn config_path(&self) -> Option<&Path> {
         match &self.0.access {
             ClusterAccess::Direct(location) => location.config_path.as_deref(),
@@ -222,8 +226,8 @@ impl Session {
         key_settings.load_keys_config()
     }
 
-    /// Runs `work` with the gateway that executes the command. Outside a gateway, starts a
-    /// temporary one with `fabric` and `keys_config`.
+    /// Calls `work` with a gateway. If the command runs inside a gateway, that gateway is used.
+    /// Otherwise a temporary gateway is started with `fabric` and `keys_config`.
     pub async fn with_gateway<T>(
         &self,
         fabric: Fabric,

@@ -38,9 +38,9 @@ pub struct StatusArguments {
     /// nodes and one metadata replica. Exits with status 1 if it cannot.
     #[arg(id = "check", long = "check", value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_nodes: Option<usize>,
-    /// Like --check, but for the loss of N more disks. A cluster with fewer than three metadata
-    /// replicas cannot tolerate losing one. It still passes if all its replicas are up, unless
-    /// --check is also given with N > 0.
+    /// Like --check, but for the loss of N more disks. With fewer than three metadata replicas,
+    /// this check only requires that all replicas are up. If --check is also given with a nonzero
+    /// value, the cluster must be able to lose one metadata replica.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
     /// Also show the gateways' internal counters, and the next free node and disk ids.
@@ -52,7 +52,8 @@ pub struct StatusArguments {
 }
 
 impl StatusArguments {
-    /// Returns what `--check` and `--check-disks` require, if either is given.
+    /// Returns the number of failures that the cluster must tolerate to pass `--check` and
+    /// `--check-disks`. Returns `None` if neither option is given.
     pub(super) fn required_tolerance(&self) -> Option<check::RequiredTolerance> {
         let (node_failures, disk_failures) = (self.check_nodes.unwrap_or(0), self.check_disks);
         self.check_nodes
@@ -73,8 +74,8 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
     let used_ids = UsedIds::fetch(&metadata).await?;
     report.print(session);
     // Scripts written for earlier releases parse the counter tables in the output of `tenfour
-    // status --data DIR`. So print the tables for a local cluster whenever the output is not a
-    // terminal.
+    // status --data DIR`. So for a `tenfour up` cluster, print the tables whenever standard output
+    // is not a terminal.
     let may_be_read_by_script = session.local_cluster_dir().is_some() && !stdout().is_terminal();
     if let Some(counters) = &report.counters
         && (arguments.verbose || may_be_read_by_script)
@@ -98,7 +99,8 @@ struct StatusReport {
     overview: Overview,
     config: Arc<Config>,
     host_names: HostNames,
-    /// The gateways' counters. `None` if this host cannot reach the counters socket of any gateway.
+    /// The gateways' counters. A gateway serves them on a Unix socket, so this is `None` if no
+    /// gateway's socket is reachable from this host.
     counters: Option<Counters>,
 }
 
@@ -353,8 +355,8 @@ fn print_health(session: &Session, health: &ClusterHealth, host_names: &HostName
     session.print("");
 }
 
-/// Prints two tables of the gateways' counters since startup. One has a row per transport, the
-/// other a row per stage of request processing.
+/// Prints two tables of the gateways' counters since startup. The first has one row per transport.
+/// The second has one row per stage of request processing.
 fn print_counter_tables(session: &Session, counters: &Counters) {
     let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");

@@ -36,7 +36,8 @@ pub struct UpArguments {
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
     /// For large reads, let the storage nodes write directly into the memory of RDMA clients,
-    /// bypassing the gateway. Each node then accepts clients on a free port and on a local socket.
+    /// bypassing the gateway. Each node then listens for clients on an automatically chosen port
+    /// and on a local socket.
     #[arg(long, requires = "rdma")]
     pub direct_reads: bool,
     /// Serve S3 over TLS with the certificate in this PEM file. Any intermediate certificates must
@@ -55,8 +56,8 @@ pub struct UpArguments {
     /// Region of a new cluster [default: us-east-1].
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
-    /// Base domain for virtual-hosted-style URLs, in which the bucket `photos` is at photos.DOMAIN.
-    /// Pass "" to disable them. Path-style requests always work.
+    /// Base domain for virtual-hosted-style URLs. For example, the bucket `photos` is then served
+    /// at photos.DOMAIN. Pass "" to disable such URLs. Path-style requests always work.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = parse_optional_domain)]
     pub domain: String,
     /// Transport that carries shards between gateways and storage nodes.
@@ -70,8 +71,8 @@ pub struct UpArguments {
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
     /// Size of each gateway's cache for frequently read object data. 0 disables the cache. `auto`
-    /// is an eighth of the memory of the machine or cgroup. Memory is allocated as the cache fills
-    /// [default: `auto`, divided among the gateways].
+    /// means one eighth of the machine's memory, or of the cgroup's limit. Memory is allocated as
+    /// the cache fills [default: `auto`, divided among the gateways].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_cache_size)]
     pub cache: Option<ByteSize>,
     /// Access key of a new cluster's root user; generated if omitted.
@@ -91,7 +92,7 @@ pub struct UpArguments {
         hide_env_values = true
     )]
     pub secret_key: Option<String>,
-    /// Do not raise the cluster's feature level above this one, so that a downgrade remains
+    /// Highest feature level that the cluster may reach. Limiting the level keeps a downgrade
     /// possible. See docs/operations/upgrading.md.
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u16).range(1..=i64::from(Level::NEWEST.0)))]
     pub level: Option<u16>,
@@ -126,8 +127,8 @@ pub struct UpArguments {
     /// directory.
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
-    /// File with the master key, which wraps the objects' encryption keys. If omitted, a master key
-    /// is generated and stored in the cluster's directory.
+    /// File with the master key, which encrypts the per-object encryption keys. If omitted, a
+    /// master key is generated and stored in the cluster's directory.
     #[arg(long, value_name = "FILE")]
     pub master_key_file: Option<PathBuf>,
     /// Size of the segment files in which the nodes store shards.

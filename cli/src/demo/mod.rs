@@ -44,7 +44,8 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
         signal_result = tenfour_daemon::process::wait_for_shutdown_signal(false) => { signal_result?; None }
     };
     let Some(steps_result) = result_unless_interrupted else {
-        // The child processes exit with this process, and the temporary directory is removed.
+        // No cleanup is needed here. The cluster's processes exit together with this process, and
+        // dropping `temp_dir` removes the directory.
         bail!("the demo was interrupted");
     };
     if arguments.keep || !matches!(steps_result, Ok(0)) {

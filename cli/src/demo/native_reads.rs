@@ -1,6 +1,6 @@
 //! The demo step that uses tenfour's native RDMA protocol instead of HTTP. It reads a batch of
-//! small objects in one call. It then reads ranges of a large object with one-sided reads. In a
-//! one-sided read, the client copies directly from the gateway's memory.
+//! small objects in one call. It then reads ranges of a large object directly from the gateway's
+//! memory (one-sided reads).
 
 use super::compare::{ContentSource, StoredObject, VerificationInput};
 use anyhow::{Context, Result, ensure};
@@ -12,9 +12,9 @@ use tenfour_client::native::{Client, ClientConfig, GetItem, OpenOptions};
 const RANGE_BYTES: usize = 4096;
 const RANGE_COUNT: u64 = 1000;
 
-/// Reads and verifies generated objects over the gateway's shared-memory socket, and returns a
-/// summary. The first of `objects` must be the large one, which is opened and read in ranges. The
-/// others are read as one batch.
+/// Reads and verifies generated objects over the gateway's shared-memory socket. Returns a one-line
+/// summary of the timings. The first of `objects` must be the large object, which is read in
+/// ranges. The others are read as one batch.
 pub(super) async fn read_and_verify_objects(
     socket_path: &Path,
     verification_input: &VerificationInput,

@@ -26,7 +26,7 @@ use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{Scaled, StripeId, TimeScale};
 use tokio::process::Command;
 
-/// Number of nodes to kill. It is the most that the 10+4 erasure code tolerates.
+/// Number of nodes to kill. A 10+4 erasure code tolerates no more than this.
 const NODES_TO_KILL: usize = 4;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects written concurrently.
@@ -326,9 +326,9 @@ impl<'a> DemoRun<'a> {
         Ok(stripe_rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on its assigned node. If that node is too slow, another node
-    /// stores the shard until repair moves it. That other node then has two shards of one stripe,
-    /// so killing four nodes could lose more than four shards.
+    /// Waits until every shard is on its assigned node. If a node is too slow during a write, its
+    /// shard goes to a substitute node until repair moves it. The substitute then holds two shards
+    /// of one stripe, so killing four nodes could lose more than four shards.
     async fn wait_for_shards_on_assigned_nodes(&self) -> Result<()> {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         loop {
@@ -350,8 +350,8 @@ impl<'a> DemoRun<'a> {
         }
     }
 
-    /// Waits until `in_process_gateway`, which runs in this process, has reconnected to the restarted
-    /// nodes.
+    /// Waits until `in_process_gateway` has reconnected to the restarted nodes, or until
+    /// `WAIT_TIMEOUT` has passed.
     async fn wait_for_gateway_to_reconnect(&self) {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
         while self.in_process_gateway.responsive_node_count() < self.cluster.nodes.len()

@@ -306,7 +306,8 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     let json_path_arg = json_path.display().to_string();
     // These sizes cover three cases:
     // - only some images are small enough to share a stripe with other objects;
-    // - a tar archive of images (a data set shard) needs several range requests;
+    // - reading a tar archive of images, which the benchmark calls a shard, takes several range
+    //   requests;
     // - a checkpoint's last part is shorter than the others.
     let data_set_args = [
         "--images",

@@ -495,7 +495,8 @@ fn processes_raise_open_file_limit_to_hard_limit() {
 #[test]
 fn objects_deleted_during_verify_are_not_reported_as_damage() {
     let temp_dir = TestDirectory::new();
-    // Disable metadata backups, since a backup would keep the deleted data from being collected.
+    // Disable metadata backups, because a backup would keep the deleted object's shards from being
+    // garbage-collected.
     let cluster = TestCluster::start(
         &temp_dir,
         1,
@@ -619,8 +620,8 @@ fn exporter_reports_cluster_state() {
         value_text.map(|value| value.parse::<f64>().expect("a number"))
     };
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
-    // If a node was slow, its shard was written to another node. That lowers the fault tolerance
-    // until repair moves the shard back, so poll the metric.
+    // If a node was slow during the PUT, its shard was written to another node. The fault tolerance
+    // is then lower until repair moves the shard back, so poll the metric.
     let tolerance_wait_started_at = Instant::now();
     while metric_value("tenfour_nodes_that_may_be_lost") != Some(1.0) {
         assert!(
@@ -738,8 +739,8 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
         ],
     );
     assert_eq!(exit_code, Some(1));
-    // On a busy machine, either of two timeouts may expire first. The message then says either that
-    // no majority responded or that no replica responded.
+    // Two timeouts race on a busy machine, so the message may say either that no majority responded
+    // or that no replica responded.
     assert!(output_text.starts_with("FAILED: no "), "{output_text}");
 }
 

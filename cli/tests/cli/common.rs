@@ -25,7 +25,7 @@ pub fn tenfour_binary() -> &'static str {
 pub struct TestCluster {
     pub data_dir: PathBuf,
     pub credentials: Credentials,
-    /// One S3 endpoint per gateway.
+    /// One URL per gateway.
     pub endpoints: Vec<String>,
     up_process: Child,
     /// Kept open, because `tenfour up` keeps writing to its standard output.
@@ -148,8 +148,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pid of the process called `process_name`, such as `meta-1`. The returned list has one
-    /// element, or none if that process is not running.
+    /// Returns the pid of the process called `process_name`, such as `meta-1`, as a one-element
+    /// list. The list is empty if that process is not running.
     pub fn pids_by_name(&self, process_name: &str) -> Vec<u32> {
         let process_dir = self.data_dir.join(process_name);
         let role = process_name.split('-').next().unwrap_or_default();

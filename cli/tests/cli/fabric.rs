@@ -109,7 +109,8 @@ fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = find_python_tool("python") else {
         return;
     };
-    // Hold the cluster lock, since the script starts a cluster.
+    // The script starts a cluster. A `TestDirectory` holds the lock that allows only one test
+    // cluster at a time.
     let _cluster_lock = TestDirectory::new();
     let script_path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");

@@ -14,8 +14,8 @@ use tenfour_types::Shape;
 /// The object spans two stripes, so that a crash can occur between them.
 const OBJECT_BYTES: u64 = 11 << 20;
 
-/// An extra gateway process that crashes at a given failpoint, which is a named point in the PUT
-/// code.
+/// An extra gateway process that crashes when it reaches a given failpoint. A failpoint is a named
+/// point in the code that handles a PUT.
 struct CrashingGateway {
     child: Child,
     endpoint: String,
@@ -65,8 +65,8 @@ impl CrashingGateway {
         }
     }
 
-    /// Waits up to 10 s for the gateway to exit by itself. Returns `false` if it did not, and had
-    /// to be killed.
+    /// Waits up to 10 s for the gateway to exit by itself, and returns whether it did. Kills the
+    /// gateway on timeout.
     fn wait_for_exit(mut self) -> bool {
         let started_at = Instant::now();
         while started_at.elapsed() < Duration::from_secs(10) {
@@ -133,8 +133,8 @@ fn duplicate_gateway_name_is_reported() {
     });
 }
 
-/// Returns each failpoint, with the content that the object must have after a crash there. A
-/// failpoint of the form `NAME:N` crashes the gateway the Nth time that it reaches `NAME`.
+/// Returns each failpoint, with the content that the object must have after a crash there. `NAME:N`
+/// means that the gateway crashes the Nth time it reaches the failpoint `NAME`.
 fn crash_cases() -> Vec<(String, ExpectedContent)> {
     let pre_commit_failpoints = failpoints::ALL_FAILPOINT_NAMES
         .iter()
@@ -362,11 +362,11 @@ fn wait_until_traced(pids: &[u32]) {
     std::thread::sleep(Duration::from_millis(300));
 }
 
-/// Counts the processes that completed an fdatasync between `started_at` and `responded_at`.
+/// Counts the nodes that completed an fdatasync between `started_at` and `responded_at`.
 ///
 /// Each log line has the form `THREAD_ID TIMESTAMP fdatasync(FD) = 0 <DURATION>`. The timestamp is
-/// the start of the call. On a line that strace marks as resumed, it is the end of the call
-/// instead.
+/// normally the start of the call. On a line that strace marks as resumed, it is the end of the
+/// call.
 fn count_flushed_nodes(
     strace_log: &str,
     pids: &[u32],

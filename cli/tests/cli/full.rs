@@ -17,8 +17,8 @@ const CLIENT_COUNT: u64 = 3;
 const OBJECTS_PER_CLIENT_MAX: u64 = 400;
 /// A client stops writing once this many of its PUTs have been rejected for lack of space.
 const REJECTIONS_PER_CLIENT_MAX: usize = 3;
-/// Delay after a rejected PUT. The gateway avoids a full disk for a while, and this is long enough
-/// for it to try that disk again.
+/// Delay after a rejected PUT. The gateway avoids a full disk for a while. After this delay, it
+/// tries that disk again.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -188,8 +188,8 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     pause_and_check_outage(&cluster, &[12, 13, 14]);
 }
 
-/// Pauses `paused_node_numbers` with SIGSTOP, which must make some objects unreadable. Checks that the
-/// metrics, `status --check` and `status --json` all report the outage.
+/// Pauses the given nodes with SIGSTOP. The caller must choose them so that some objects become
+/// unreadable. Checks that the metrics, `status --check` and `status --json` all report the outage.
 fn pause_and_check_outage(cluster: &TestCluster, paused_node_numbers: &[u32]) {
     let (_exporter, exporter_address) = cluster.start_exporter();
     let pids = cluster.node_pids(paused_node_numbers);

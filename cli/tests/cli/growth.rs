@@ -67,7 +67,7 @@ fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
         let is_settled = rebalancing["slots_moving"] == 0 && rebalancing["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
             // Nodes report their counters in heartbeats. The next heartbeat may carry values that
-            // were sampled before rebalancing finished, so wait for two.
+            // were sampled before rebalancing finished, so wait for two heartbeats.
             wait_for_next_heartbeats(cluster);
             return wait_for_next_heartbeats(cluster);
         }
@@ -108,7 +108,8 @@ fn moved_bytes(status: &serde_json::Value) -> f64 {
         .expect("a number")
 }
 
-/// Overwrites and reads a few keys until `stop_flag` is set, and counts the completed rounds.
+/// Overwrites and reads a few keys until `stop_flag` is set. Increments `completed_rounds` after
+/// each PUT and GET pair.
 async fn run_load(client: &S3, stop_flag: &AtomicBool, completed_rounds: &AtomicU64) {
     let mut round = 0;
     while !stop_flag.load(Ordering::Relaxed) {
@@ -207,8 +208,8 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
             .expect_err("draining down to 13 nodes should be rejected");
         assert!(error_text.contains("survive the loss of"), "{error_text}");
 
-        // Take a new baseline, because the cluster's total of moved bytes no longer includes the
-        // removed node's share.
+        // Take a new baseline, because the cluster's total no longer includes the bytes that the
+        // removed node moved.
         let moved_bytes_before_replacement = moved_bytes(&status(&cluster));
         let started_at = Instant::now();
         run_admin_node(&cluster, &["replace", "3", "--wait"]);
@@ -335,7 +336,7 @@ fn metadata_replica_moves_to_another_machine() {
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
     // Pause replica 1, which is no longer a member. The cluster must still tolerate the loss of one
-    // of its three current members. The test checks that below by pausing replica 2 as well.
+    // of its three current members, so replica 2 is also paused below.
     send_signal(&cluster.pids_by_name("meta-1"), "-STOP");
     let started_at = Instant::now();
     loop {

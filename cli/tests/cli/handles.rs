@@ -1,9 +1,9 @@
-//! Tests object handles against real gateway processes. A handle is an object that a client has
-//! opened over the RDMA protocol. Loading a handle copies the object into the gateway's memory. The
-//! client can then use one-sided reads, which need no gateway CPU.
+//! Tests object handles against real gateway processes. A client gets a handle by opening an object
+//! over the RDMA protocol. Loading the handle copies the object into the gateway's memory. The
+//! client can then read that memory directly, without using the gateway's CPU (a one-sided read).
 //!
-//! The tests use a paused gateway, a killed one, and one from an earlier release. They also check
-//! how `tenfour status` and the metrics report handles.
+//! The tests cover a paused gateway, a killed gateway, and a gateway from an earlier release. They
+//! also check how `tenfour status` and the metrics report handles.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::common::{
@@ -95,7 +95,8 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
 fn assert_metrics_of_one_handle(cluster: &TestCluster) {
     let (_exporter, exporter_address) = cluster.start_exporter();
     let metrics_text = http_get(&exporter_address, "/metrics");
-    // The loaded copy has 12 bytes of checksums for each KiB of the object.
+    // The object's copy in the gateway's memory includes 12 bytes of checksums for each KiB of
+    // data.
     let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
     for (metric_name, expected_value) in [
         ("open_handles", 1),

@@ -103,8 +103,8 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    // Also wait for the count of rebuilt shards to rise. It lags behind the repair, because nodes
-    // report it only with their next heartbeat.
+    // Also wait for the count of rebuilt shards to rise. That count lags behind the repair, because
+    // nodes report it only with their next heartbeat.
     let status_after = wait_for_status(&cluster, "repair has finished", |status| {
         is_fully_redundant(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
@@ -404,7 +404,8 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     send_signal(&[node.0.id()], "-TERM");
     assert!(node.0.wait().expect("the node should exit").success());
 
-    // Simulate a slow disk: strace delays every `open` of its first segment file by half an hour.
+    // Simulate a slow disk: strace delays every `open` of the disk's first segment file by half an
+    // hour.
     let mut strace_command = Command::new("strace");
     strace_command
         .args(["-f", "-q", "-o", "/dev/null", "-P"])
@@ -652,7 +653,7 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         .next()
         .and_then(|word| word.parse().ok())
         .expect("a number");
-    // Repair may rebuild more shards than the scrub reported as damaged. To rebuild a shard, it
+    // Repair may rebuild more shards than the scrub reported as damaged. To rebuild a shard, repair
     // reads other shards of the stripe, and may find damage in those too.
     let rebuilt_count = rebuilt_shard_count(&status) - initial_rebuilt_count;
     assert!(

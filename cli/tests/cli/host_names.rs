@@ -1,5 +1,5 @@
-//! Tests host name resolution in two cases: processes start before the names resolve, and hosts
-//! change their addresses.
+//! Tests host name resolution in two cases: a process starts before the names can be resolved, or a
+//! host changes its address.
 //!
 //! Each process runs with a test file mounted over `/etc/hosts`, and resolves names only through
 //! that file. Mounting requires root.
@@ -36,8 +36,8 @@ impl NamedHostCluster {
     }
 
     fn write_file(&self, name: &str, text: &str) {
-        // Overwrite the file in place. A bind mount would keep showing the old file if it were
-        // replaced by a rename.
+        // Overwrite the file in place. If it were replaced by a rename, the bind mount would keep
+        // showing the old file.
         std::fs::write(self.file_path(name), text).expect("failed to write the file");
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The import from MinIO runs under client load, while processes are killed. The script
 //! `import_clients.py` simulates the clients, and keeps a model of what each bucket must contain.
-//! The test runs the script once for each named phase.
+//! The script is divided into named phases, and each invocation runs one phase.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, find_python_tool, first_free_port,
@@ -108,8 +108,8 @@ impl ImportFixture {
     }
 
     /// Opens an object through the RDMA client before the import has copied it, and reads through
-    /// the returned handle. A handle can refer only to a version that this cluster stores, so the
-    /// open waits until the object has been copied.
+    /// the returned handle. A handle can refer only to an object version that this cluster stores,
+    /// so `open` waits until the object has been copied.
     async fn read_through_a_handle(&self) {
         let gateway_config: GatewayFile =
             config::read_toml_file(&self.cluster.data_dir.join("gateway-1/config.toml"))
@@ -253,7 +253,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     fixture.poll_command_until("status", |status| {
         status["metadata_split"]["current"].is_null()
     });
-    // `wait` closes the script's standard input, which tells it to end the `work` phase.
+    // `wait` closes the script's standard input, which tells the script to end the `work` phase.
     assert!(client_script.0.wait().expect("an exit status").success());
 
     fixture

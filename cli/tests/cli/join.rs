@@ -1,6 +1,6 @@
 //! Tests `tenfour join` in a cluster where each host has its own configuration files. The test
-//! destroys the metadata replicas one after another. One `tenfour join` must be enough to replace
-//! each with a replica at a new address, without editing any file.
+//! destroys the metadata replicas one after another, and replaces each with a replica at a new
+//! address. Each replacement must take only one `tenfour join`, and no edits to any file.
 
 use crate::common::{
     ChildGuard, TestDirectory, block_on, retry_until_success, send_signal, tenfour_binary,
@@ -168,8 +168,8 @@ impl SimulatedHosts {
         );
     }
 
-    /// Waits until the host `store` has cached exactly the replica addresses `127.78.0.N`, for each
-    /// `N` in `last_octets`. The cache is the file `metadata-replicas`.
+    /// Waits until the replica address cache of the host `store` lists exactly the addresses
+    /// `127.78.0.N`, for each `N` in `last_octets`. The cache is the file `metadata-replicas`.
     fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
         let cache_path = self.config_dir("store").join("metadata-replicas");
         let expected_addresses: BTreeSet<String> = last_octets

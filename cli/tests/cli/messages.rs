@@ -91,9 +91,9 @@ fn invalid_address_error_names_its_option() {
     );
 }
 
-/// Runs a failing command with standard error redirected to `log_path`, and returns the log. Sets
-/// `JOURNAL_STREAM` to `journal_stream`. systemd uses that variable to pass the journal's
-/// `DEVICE:INODE`.
+/// Runs a failing command with standard error redirected to `log_path`, and returns the log.
+/// `journal_stream` is the value of the `JOURNAL_STREAM` environment variable, in which systemd
+/// passes the `DEVICE:INODE` of the journal's stream.
 fn run_with_journal_stream(log_path: &Path, journal_stream: &str) -> String {
     let log_file = File::create(log_path).expect("failed to create the log");
     let mut command = Command::new(tenfour_binary());

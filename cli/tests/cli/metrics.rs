@@ -48,7 +48,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
     output
 }
 
-/// To make one node's disk slow, the test has strace delay each of that node's `fdatasync` calls.
+/// Makes one node's disk slow by using strace to delay each of that node's `fdatasync` calls.
 #[test]
 fn slow_disk_is_reported_within_a_minute() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -161,8 +161,8 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     (url, body_receiver)
 }
 
-/// Returns the names of the metrics that the Grafana dashboards and Prometheus alerts in `deploy/`
-/// query.
+/// Returns the names of the metrics that are used by the Grafana dashboards and Prometheus alerts
+/// in `deploy/`.
 fn referenced_metric_names() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboard_paths = std::fs::read_dir(deploy_dir.join("grafana"))

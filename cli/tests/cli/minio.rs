@@ -15,9 +15,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A MinIO server with one disk, which supports versioning and object lock. Dropping it kills the
 /// server and deletes its data.
 pub struct MinioServer {
-    /// The URL, as `http://127.0.0.1:PORT`. It stays the same after a restart.
+    /// Has the form `http://127.0.0.1:PORT`. It stays the same after a restart.
     pub endpoint: String,
-    /// The directory that holds the `minio` server and its command-line client, `run_mc`.
+    /// The directory that holds the `minio` server and its command-line client, `mc`.
     program_dir: PathBuf,
     // Declared before `dir`, so that the server is killed before its data is deleted.
     server_process: Option<ChildGuard>,
@@ -86,14 +86,14 @@ impl MinioServer {
         S3::new(&self.endpoint, "us-east-1", bucket, access_key, secret_key).expect("a client")
     }
 
-    /// Returns the working directory of `run_mc`. Relative paths in its arguments refer to this
+    /// Returns the working directory of `mc`. Relative paths in the arguments of `mc` refer to this
     /// directory.
     pub fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Runs `run_mc`, asserts that it succeeds, and returns its standard output. In `args`, this server
-    /// has the alias `minio`, so `minio/photos` names the bucket `photos`.
+    /// Runs MinIO's client `mc`, asserts that it succeeds, and returns its standard output. In
+    /// `args`, this server has the alias `minio`, so `minio/photos` names the bucket `photos`.
     pub fn run_mc(&self, args: &[&str]) -> String {
         let output = self.run_mc_unchecked(args);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -144,11 +144,11 @@ impl MinioServer {
     }
 }
 
-/// Finds the directory that holds `minio` and `run_mc`. Both must be in the same directory, because an
-/// `run_mc` on its own may be Midnight Commander.
+/// Finds the directory that holds `minio` and `mc`. Both must be in the same directory, because an
+/// `mc` on its own may be Midnight Commander.
 ///
-/// Searches `PATH` first, because `./check` puts the pinned versions at its front. Then searches
-/// Cargo's `target` directory.
+/// Searches `PATH` first, because `./check` prepends the directory with the pinned versions to it.
+/// Then searches Cargo's `target` directory.
 fn find_program_dir() -> Option<PathBuf> {
     let find_in_path = |program_names: &[&str]| {
         std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).find(|dir| {

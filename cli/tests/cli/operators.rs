@@ -42,9 +42,9 @@ fn output_text(output: &Output) -> String {
         .concat()
 }
 
-/// Returns the gateway name of each lease. A running gateway holds a lease in the metadata service.
-/// It must release the lease when it stops, because a leftover lease would block garbage
-/// collection.
+/// Returns the name of the gateway that holds each lease. A running gateway holds a lease in the
+/// metadata service. The gateway must release the lease when it stops, because a leftover lease
+/// would block garbage collection.
 fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
@@ -535,7 +535,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .await
             .expect("failed to set the bucket's default encryption");
     });
-    // Reads the encrypted object through a gateway, returning its content or the error.
+    // Reads the encrypted object through a gateway. Returns the object's content, or the error
+    // message.
     let read_encrypted_object = |client: &S3| match block_on(client.get_bytes("june", None)) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => error.to_string(),
@@ -719,9 +720,9 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         9
     );
 
-    // Change the master key. The `reseal` subcommand rewraps the KMS keys with the new master key.
-    // It needs a file that holds both the old and the new one. Afterwards, only the extra gateway
-    // has the new master key, so only it can decrypt.
+    // Change the master key. The `reseal` subcommand rewraps the KMS keys with the new master key,
+    // and needs a file that holds both master keys. Afterwards, only the extra gateway can decrypt
+    // objects, because no other gateway has the new master key.
     let old_and_new_master_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
     std::fs::write(&new_master_key_path, old_and_new_master_keys)
         .expect("failed to write the key file");

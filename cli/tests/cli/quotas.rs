@@ -1,5 +1,5 @@
-//! Tests bucket and user quotas. Even under concurrent writes, a bucket must be able to fill its
-//! quota, and must never exceed it.
+//! Tests bucket and user quotas. Even under concurrent writes, a bucket must be able to use its
+//! whole quota, and must never exceed it.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, find_python_tool, retry_until_success, tenfour_binary,
@@ -154,8 +154,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         );
 
         // Deleting objects must free their quota immediately, so that one large object can use all
-        // of it. The quota is divided among the metadata groups, so the freed shares have to move
-        // to the group that stores the large object.
+        // of it. Each metadata group holds a share of the quota, so the freed shares must move to
+        // the group that stores the large object.
         for key in keys
             .iter()
             .zip(&stored_flags)
@@ -271,9 +271,9 @@ fn usage_includes_objects_written_by_first_release() {
         .arg(temp_dir.path().join("data"));
     assert!(unpack_command.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    // Reporting usage needs feature level 3. The fixture was written at a lower level, so the
-    // command normally fails here. It succeeds only if startup was so slow that the cluster has
-    // already raised its level.
+    // Reporting usage needs feature level 3. The first release wrote this data directory at a lower
+    // level, so the command normally fails here. It succeeds only if startup was so slow that the
+    // cluster has already raised its level.
     let (succeeded, error_text) = run_admin(&cluster, &["usage"]);
     assert!(
         succeeded || error_text.contains("requires feature level 3"),

@@ -57,7 +57,7 @@ fn scripts_for_first_release_keep_working() {
 }
 
 /// The archived data directory was created at a different path. This test therefore also checks
-/// that a directory made by `tenfour up` still works after a move.
+/// that a directory made by `tenfour up` still works after it has been moved.
 #[test]
 fn data_from_release_be64bb09_is_readable() {
     let Some(python) = find_python_tool("python") else {
@@ -119,9 +119,9 @@ fn assert_options_unchanged(
     }
 }
 
-/// `resolved.toml` records what `tenfour config show` printed in release be64bb09. It has an entry
-/// for each process in each cluster configuration file. The current release must print the same
-/// ids, addresses and disks.
+/// `resolved.toml` records what `tenfour config show` printed in release be64bb09, for every
+/// process of every cluster configuration file. The current release must print the same ids,
+/// addresses and disks.
 #[test]
 fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
     let resolved_text = std::fs::read_to_string(released_file_path("be64bb09/resolved.toml"))

@@ -1,5 +1,5 @@
-//! Tests `tenfour admin restore-metadata`, which restores a cluster's lost metadata. Its source is
-//! either a backup on the storage nodes' disks or the last surviving metadata replica.
+//! Tests `tenfour admin restore-metadata`, which restores a cluster's lost metadata. The command
+//! reads either a backup on the storage nodes' disks, or the last surviving metadata replica.
 
 mod recovery;
 
@@ -118,9 +118,10 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
             .expect("failed to store the object")
     });
-    // Add a node that the backup does not know about. Then wait for three marker files. The new
-    // node writes `target/metadata` once it has contacted the metadata service. The first replica
-    // writes the two `.founded` files once it has bootstrapped the service.
+    // Add a node that the backup does not know about. Then wait for three marker files, which
+    // record that the cluster has been bootstrapped:
+    // - the new node writes `target/metadata` once it has contacted the metadata service;
+    // - the first replica writes the two `.founded` files once it has bootstrapped the service.
     let add_node_output = run_admin(&data_dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(
         add_node_output.status.success(),
@@ -169,8 +170,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     );
     cluster.stop();
     // Restarting the whole cluster must not bootstrap a new metadata service either. A new service
-    // would restart the backup numbering, so its backups would collide with those of the lost
-    // service.
+    // would number its backups from the start, so their numbers would collide with those of the
+    // existing backups.
     let Err(start_error) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
@@ -200,8 +201,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         fs::remove_dir_all(data_dir.join(format!("meta-{replica_number}")))
             .expect("failed to remove the replica's directory");
     }
-    // A restore run as root must be rejected if another user owns the cluster, because that user
-    // could not access the restored files.
+    // If another user owns the cluster's files, root must not be allowed to run the restore. That
+    // user could not access the files that root creates.
     if geteuid().is_root() {
         let cluster_file = data_dir.join("cluster.toml");
         chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
@@ -373,8 +374,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     );
     cluster.stop();
     // A restore builds each replica in `data.restoring`. Simulate an earlier restore that left
-    // these directories behind. The cluster has run since then, so the next restore must not reuse
-    // them. It must start again from a backup.
+    // these directories behind. They are outdated, because the cluster has run since then. The next
+    // restore must ignore them, and start again from a backup.
     for replica_dir in &replica_dirs {
         fs::remove_dir_all(replica_dir.join("data")).expect("failed to remove the replica's data");
         fs::rename(
@@ -429,7 +430,7 @@ fn bootstrap_requires_empty_nodes() {
     };
 
     // Force a new bootstrap while the nodes are running, by removing the marker files that record
-    // the first bootstrap. The nodes must detect that the metadata is new.
+    // the first bootstrap. The nodes must detect that the metadata service was reinitialized.
     let replica_pids = cluster.pids_by_role("meta");
     send_signal(&replica_pids, "-STOP");
     remove_metadata();
@@ -659,8 +660,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     });
 
     // Lose all replicas, and restart nodes 2 and 3. A node that starts without a metadata service
-    // serves only its shards of the metadata backups. The restore needs the shards of nodes 2 and
-    // 3, because node 1 alone holds too few.
+    // serves only the shards that belong to metadata backups. The restore needs those shards from
+    // nodes 2 and 3, because node 1 alone holds too few.
     replicas.clear();
     for host_id in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host_id}")))

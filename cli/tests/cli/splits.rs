@@ -53,8 +53,8 @@ fn object_pattern(object_number: u64) -> Pattern {
     )
 }
 
-/// Sets the client load's stop flag on drop, so that a failing test does not hang while joining the
-/// load thread.
+/// Stops the client load when dropped, so that a failing test does not hang while it joins the load
+/// thread.
 struct StopOnDrop(Arc<AtomicBool>);
 
 impl Drop for StopOnDrop {
@@ -194,7 +194,8 @@ async fn set_versioning(client: &S3, status: &str) {
     request.await.expect("failed to set the versioning state");
 }
 
-/// Leaves object versions waiting in the replication queue, and returns their keys and version ids.
+/// Writes object versions that stay in the replication queue, and returns their keys and version
+/// ids.
 ///
 /// The bucket "source" replicates to the bucket "copy" in the same cluster. Versioning is suspended
 /// on "copy" before the versions are written, so every attempt to replicate them fails.

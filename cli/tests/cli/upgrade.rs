@@ -1,13 +1,13 @@
 //! Tests rolling upgrades and partial rollbacks while clients write and read.
 //!
 //! The cluster's feature level decides which message and storage formats its processes may use. An
-//! administrator raises it after all processes are upgraded. Releases are named after their git
-//! commits, such as be64bb09.
+//! administrator raises the level after all processes are upgraded. Releases are named after their
+//! git commits, such as be64bb09.
 //!
 //! Some tests run the real binary of release be64bb09, which `tools/build-release` builds. The
-//! others simulate an older release by pinning this build to that release's feature level (`level`
-//! in the `[cluster]` section). A pinned process advertises that level, and neither sends nor
-//! stores anything that needs a newer level.
+//! others simulate an older release by pinning this build to that release's feature level. The pin
+//! is the `level` option in the `[cluster]` section. A pinned process advertises that level, and
+//! neither sends nor stores anything that needs a newer level.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, find_installed_tool, first_free_port,
@@ -92,7 +92,7 @@ impl BackgroundLoad {
         }
     }
 
-    /// Returns the number of objects written and read, and the number of retries.
+    /// Returns the number of objects that were written and read back, and the number of retries.
     async fn finish(self) -> (u64, u64) {
         self.stop_flag.store(true, Ordering::Relaxed);
         (
@@ -231,9 +231,8 @@ async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
     );
 }
 
-/// Waits until the stripe index lists all stripes. This index maps each placement group to its
-/// stripes. It does not exist at feature level 1, so it is built in the background after the
-/// upgrade.
+/// Waits until the stripe index, which maps each placement group to its stripes, lists all stripes.
+/// The index does not exist at feature level 1, so it is built in the background after the upgrade.
 async fn wait_for_stripe_index(metadata: &Metadata) {
     let placement_group_ids: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
@@ -264,8 +263,8 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
                 })
                 .await,
             );
-            // Compare the index with the stripe table. They can also differ because a stripe was
-            // freed between the two queries, so retry on a mismatch.
+            // Compare the index with the stripe table, and retry on a mismatch. Even a complete
+            // index can differ from the table, if a stripe was freed between the two queries.
             if let (IndexResponse::StripeIds(Some(id_page)), IndexResponse::Stripes(rows)) =
                 (ids_response, rows_response)
                 && !id_page.items.is_empty()
@@ -514,9 +513,10 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
     }
 }
 
-/// Checks the batch calls `put_many` and `get_many`. They must also work when they have to fall
-/// back to one request per item. That happens with a gateway of release be64bb09. It also happens
-/// between a newer gateway and the metadata replicas and nodes, until the feature level is raised.
+/// Checks the batch calls `put_many` and `get_many`. They must also work when they fall back to one
+/// request per item. The client falls back if its gateway runs release be64bb09. A newer gateway
+/// falls back in its own requests to metadata replicas and nodes, until the feature level is
+/// raised.
 async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
     let credentials = &cluster.credentials;
     let mut client_config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
@@ -564,8 +564,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         return;
     };
     let test_dir = TestDirectory::new();
-    // The launcher script runs this build for each process that has a file in `marker_dir`, and the
-    // released binary for the others.
+    // The launcher script selects each process's binary. It runs this build if `marker_dir` has a
+    // file named after the process, and the released binary otherwise.
     let (launcher_path, marker_dir) = (
         test_dir.path().join("launcher"),
         test_dir.path().join("upgraded"),

@@ -1,5 +1,5 @@
 //! C functions that read or store a batch of objects in one call. They return a result for each
-//! object. A view is a read-only structure that the library returns to C.
+//! object, in read-only C structures that are called views.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 #![allow(clippy::too_many_arguments)] // The signatures mirror the C API.
 

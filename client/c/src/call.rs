@@ -32,8 +32,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether the call is synchronous and has not been cancelled. Only then may a fast
-    /// path return its result directly, without `run_call`.
+    /// Returns whether the call is synchronous and has not been cancelled. Only then may a C
+    /// function take a fast path that bypasses `run_call`.
     pub fn may_return_directly(&self) -> bool {
         self.notifier.is_none() && !*self.cancel_tx.borrow()
     }
@@ -75,11 +75,11 @@ impl<C> PreparedCall<C> {
     }
 }
 
-/// Runs the call that `prepare` builds. The call runs asynchronously if `call_handle` has a
-/// callback or a queue, and otherwise on this thread.
+/// Runs the call that `prepare` builds. If `call_handle` has a callback or a queue, the call runs
+/// asynchronously. Otherwise it runs on this thread.
 ///
-/// `prepare` fails if the arguments are invalid. That error is returned directly, and never goes to
-/// the callback or queue.
+/// `prepare` fails if the C caller's arguments are invalid. That error is returned directly, and
+/// never goes to the callback or queue.
 pub fn run_call<C: Future<Output = CallResult> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,

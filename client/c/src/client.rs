@@ -1,8 +1,8 @@
 //! C functions that create and free a client and its buffers.
 //!
 //! Invariant: a client shuts down only after its last call has completed and that call's callback
-//! has returned. `tenfour_client_free` waits for all calls to complete. If it is called from a
-//! completion callback, it waits for all calls except that callback's own.
+//! has returned. `tenfour_client_free` therefore waits for all calls to complete. When it runs
+//! inside a call's completion callback, it waits only for the other calls.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
@@ -132,9 +132,9 @@ impl Client {
     }
 }
 
-/// Runs a C completion callback, with `CALLBACK_CLIENT` set. This lets `tenfour_client_free` detect
-/// that it is called from the callback. It must not wait for the callback then, because that would
-/// deadlock.
+/// Runs a C completion callback with `CALLBACK_CLIENT` set, so that `tenfour_client_free` can
+/// detect when it is called from that callback. In that case, waiting for the callback to return
+/// would deadlock.
 pub fn run_callback(client: &Client, callback: impl FnOnce()) {
     CALLBACK_CLIENT.set(client);
     catch_panic_or((), callback);
@@ -166,7 +166,7 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
         } else if std::ptr::eq(CALLBACK_CLIENT.get(), &*client) {
             client.cancel_calls_and_wait(1);
             // The client is being freed from one of its own completion callbacks. `close` waits for
-            // that callback to return, so it must run on another thread.
+            // that callback to return, so run `close` on another thread.
             drop(
                 std::thread::Builder::new()
                     .name("tenfour-end".to_owned())

@@ -1,5 +1,5 @@
-//! C functions for object handles. They open objects and read from them. A read either copies into
-//! the caller's buffer, or returns a read-only pointer to the data (`tenfour_view`).
+//! C functions that open objects and read from the resulting handles. A read either copies into the
+//! caller's buffer, or returns a read-only pointer to the data (`tenfour_view`).
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::call::{Call, PreparedCall, run_call};
@@ -67,8 +67,8 @@ fn parse_batch_open_options(options: OptionsPtr<COpenOptions>) -> Result<OpenOpt
     Ok(options)
 }
 
-/// Like `run_call`, but takes the client from an object handle. `prepare` also receives the SDK's
-/// handle.
+/// Like `run_call`, but takes the client from an open object. `prepare` also receives the Rust
+/// SDK's handle for that object.
 fn run_handle_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
     handle: &Handle<OpenObject>,
     call: &Handle<Call>,
@@ -157,11 +157,11 @@ extern "C" fn tenfour_open_prefix(
     })
 }
 
-/// Fast path for an object that is mapped into this process. Copies the data without entering the
-/// Tokio runtime, because entering it costs more than a small copy.
+/// Fast path for reading an object whose data is memory-mapped into this process. Copies the data
+/// without entering the Tokio runtime, because entering it costs more than a small copy.
 ///
-/// Returns the number of bytes read, or `None` if the read must take the normal path. Invalid
-/// arguments also give `None`, and the normal path then reports them.
+/// Returns the number of bytes read, or `None` if the read must take the normal path. Also returns
+/// `None` for invalid arguments, which the normal path then reports.
 fn try_read_mapped(
     handle: &Handle<OpenObject>,
     offset: u64,

@@ -1,9 +1,10 @@
 //! Lends the C caller's memory to the Rust SDK for a call, and detects when nothing accesses the
 //! memory any more.
 //!
-//! Everything that uses the memory holds a reference to its [`CallerMemory`]: RDMA operations, RDMA
-//! registrations, and grants that let a gateway access it. Dropping the last reference closes a
-//! channel, called the release channel. A call waits for this channel to close before it completes.
+//! Everything that uses the memory holds a reference to its [`CallerMemory`]. These users are RDMA
+//! operations, RDMA registrations, and grants that let a gateway access the memory. Dropping the
+//! last reference closes a channel, called the release channel. A call completes only after this
+//! channel has closed.
 //!
 //! A caller can also create a reusable buffer (`tenfour_buffer`). All calls on such a buffer share
 //! one `CallerMemory`, so that the buffer is registered with an RDMA device only once. Each of
@@ -30,15 +31,16 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Minimum size of a zero-copy read into unregistered memory over verbs. A smaller read goes into a
-/// pool buffer and is then copied, which is cheaper than registering the caller's memory.
+/// Minimum size of a zero-copy RDMA read into unregistered memory. A smaller read goes into a
+/// buffer from the SDK's pool and is then copied. That is cheaper than registering the caller's
+/// memory.
 pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
 /// How often `tenfour_buffer_free` checks whether calls still use the buffer.
 const BUFFER_FREE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How long a finished call waits for the gateway to stop accessing the caller's memory. When this
-/// expires, the client disconnects to end that access.
+/// How long a finished call waits for the gateway to stop accessing the caller's memory. After this
+/// time, the client disconnects, which ends the gateway's access.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The receiving end of a release channel, which closes when nothing accesses the memory any more.
@@ -153,8 +155,8 @@ pub struct MemoryTracker {
 /// Tracks the caller's memory while one call uses it.
 pub struct BorrowedMemory {
     release_rx: ReleaseReceiver,
-    /// Whether the memory is part of a reusable buffer. Only then does `wait_for_release` honour
-    /// `release_flag`. `without_early_release` clears this field, so that the flag is ignored.
+    /// Whether the memory is part of a reusable buffer. `release_flag` is ignored unless this is
+    /// true. `without_early_release` resets this field to false for that purpose.
     in_reusable_buffer: bool,
     release_flag: ReleaseFlag,
 }
@@ -174,7 +176,7 @@ impl ReleaseFlag {
 
 impl BorrowedMemory {
     /// Makes `wait_for_release` ignore the release flag, so that it waits even after a successful
-    /// call. A batch call needs this: it can succeed while requests that it has abandoned still
+    /// call. A batch call needs this, because it can succeed after abandoning requests that still
     /// access the memory.
     pub fn without_early_release(self) -> Self {
         Self {
@@ -206,8 +208,8 @@ fn find_containing_buffer(
     slice: RawSlice,
 ) -> Option<(&SdkRegion, usize)> {
     let (start, end) = address_range(slice);
-    // Buffers may overlap, so the nearest one that starts before the slice may be too short, while
-    // an earlier one contains it. Search backwards until one does.
+    // Search backwards through the buffers that start at or before the slice. Buffers may overlap,
+    // so an earlier one may contain the slice even if the nearest one does not.
     let (buffer_range, buffer_entry) = regions
         .range(..=(start, usize::MAX))
         .rfind(|(bounds, _)| end <= bounds.1)?;

@@ -1,5 +1,5 @@
-//! C functions for the PUT, GET, HEAD and DELETE of an object, and for querying which transport the
-//! client uses.
+//! C functions that PUT, GET, HEAD and DELETE an object. Also the function that reports which
+//! transport the client uses.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 #![allow(clippy::too_many_arguments)] // The signatures mirror the C API.
 
@@ -14,8 +14,8 @@ use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
 
-/// Reads an object into the start of `destination`. Sets `release_flag` if the SDK hands a host
-/// buffer back, because nothing accesses that memory any more.
+/// Reads an object into the start of `destination`. If the SDK returns the caller's host buffer
+/// after the read, nothing accesses that memory any more, so `release_flag` is set.
 async fn read_object(
     client: &Client,
     object_name: &ObjectName,

@@ -1,8 +1,9 @@
 //! The C option structures, and their conversion to the Rust SDK's options. `tenfour.h` documents
 //! their fields.
 //!
-//! Invariant: a new field must start at or after the old structure's `sizeof`. It must not reuse
-//! trailing padding, because programs compiled against an older header may leave garbage there.
+//! Invariant: when a field is added to a structure, it must start at or after the structure's
+//! previous `sizeof`. It must not reuse trailing padding, because programs compiled against an
+//! older header may leave garbage there.
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
@@ -258,8 +259,8 @@ impl CPutOptions {
 
 /// Identifies an object, and optionally one of its versions.
 pub struct ObjectName {
-    /// The bucket name, followed by a suffix that selects the version if one is requested. The SDK
-    /// has no separate argument for the version.
+    /// The bucket name. If a version is requested, a suffix with the version id is appended,
+    /// because the SDK has no separate argument for the version.
     pub bucket: String,
     /// The object key.
     pub key: String,
@@ -286,8 +287,9 @@ impl ObjectName {
     }
 }
 
-/// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`. A `length` of 0 reads
-/// to the end of the object. A non-zero `last` selects that many bytes at the end of the object.
+/// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`. If `length` is 0, the
+/// range extends to the end of the object. If `last` is not 0, the range is the final `last` bytes
+/// of the object.
 pub fn parse_range(start: u64, length: u64, last: u64) -> Result<Range, CallError> {
     Ok(match (start, length, last) {
         (0, 0, 0) => Range::All,

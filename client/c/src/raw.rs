@@ -98,7 +98,7 @@ pub struct OptionsPtr<T>(*const T);
 
 impl<T: OptionsStruct> OptionsPtr<T> {
     /// Copies the options. A caller that was compiled against an older header passes a shorter
-    /// structure. The fields that it lacks are set to zero.
+    /// structure. Fields that are missing from that structure are set to zero.
     pub fn read(self) -> Result<T, CallError> {
         let mut options = MaybeUninit::<T>::zeroed();
         if !self.0.is_null() {
@@ -198,8 +198,8 @@ impl<T> Handle<T> {
     }
 }
 
-/// A view is a `repr(C)` result structure that is returned to C. Its pointers may refer to data in
-/// its `Owner`.
+/// A view: a `repr(C)` result structure that is returned to C. The structure's pointers may refer
+/// to data in its `Owner`.
 pub trait View {
     /// Owns the data that the structure's pointers refer to.
     type Owner;

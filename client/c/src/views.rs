@@ -1,7 +1,7 @@
 //! The structures that are returned to C, called views: errors, object information, listings and
 //! batch results. `tenfour.h` documents their fields.
 //!
-//! Invariant: a view's allocation (`raw::ViewPtr`) also owns everything that the view points to.
+//! Invariant: a view is allocated together with everything that it points to (see `raw::ViewPtr`).
 //! That data is kept in vectors that are never modified, so the pointers stay valid.
 
 use crate::error::CallError;

@@ -1,9 +1,9 @@
 //! Tests the freshly built libtenfour against a cluster. The test runs the examples of the C, C++
 //! and Go SDKs, and checks how those SDKs handle invalid arguments.
 //!
-//! The checks are in Python (`client/tests/check_sdks.py`). Cargo puts the library in the directory
-//! of this test's executable. The test also needs the `tenfour` binary. `cargo test --workspace`
-//! builds it, because the tests of the `cli` crate use it.
+//! The checks are in Python (`client/tests/check_sdks.py`). They need the library and the `tenfour`
+//! binary. Cargo puts the library next to this test's executable. `cargo test --workspace` also
+//! builds the binary, because the tests of the `cli` crate use it.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;

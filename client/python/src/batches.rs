@@ -1,5 +1,6 @@
 //! Functions that read or store a batch of objects in one call. Each object or byte range in a
-//! batch is called an item. A failed item does not raise: its exception is returned as its result.
+//! batch is called an item. If an item fails, its exception is returned as its result instead of
+//! being raised.
 
 use crate::calls::{BUFFER_TOO_SMALL, ClientCore};
 use crate::client::{NativeClient, ObjectTuple, to_object_tuple};
@@ -16,21 +17,24 @@ use tenfour_client::native::{
 /// Assumed size of each item. Used to size the buffer for the first batch request, before the real
 /// sizes are known.
 const GUESSED_ITEM_BYTES: usize = 128 << 10;
-/// If the items that remain to be read are larger than this on average, each is read with its own
-/// GET. That is faster for large items, because it avoids a copy through the staging buffer.
+/// If the unread items are larger than this on average, each is read with its own GET. That is
+/// faster for large items, because a batch request copies every item through an intermediate buffer
+/// (the staging buffer).
 const BATCH_AVERAGE_ITEM_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of the staging buffer, which receives all items of one batch request before they
 /// are copied into `bytes` objects.
 const STAGING_BYTES_MAX: usize = 32 << 20;
 
-/// A key, a start offset and an exclusive end offset. A start of `-n` selects the object's last `n`
-/// bytes.
+/// A key, a start offset and an exclusive end offset. A negative start, `-n`, selects the object's
+/// last `n` bytes.
 type KeyAndRangeTuple = (String, i64, Option<u64>);
 /// The item's offset in the buffer, its length, its offset in the object, and the object's
 /// metadata.
 type ItemReadTuple = (usize, usize, u64, ObjectTuple);
-/// A result for each item, the total size of the items that did not fit in the buffer, and the name
-/// of the client-to-gateway transport.
+/// The result of a batch read:
+/// - a result for each item;
+/// - the total size of the items that did not fit in the buffer;
+/// - the name of the client-to-gateway transport.
 type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
 /// The ETag, the name of the client-to-gateway transport, and the name of the gateway-to-node
 /// transport.
@@ -71,8 +75,8 @@ fn require_host_memory(memory: Memory) -> PyResult<PythonMemory> {
     }
 }
 
-/// Allocates a staging buffer of `buffer_bytes`, at most `STAGING_BYTES_MAX`, and reads the items
-/// into it.
+/// Allocates a staging buffer and reads the items into it. The buffer's size is `buffer_bytes`,
+/// capped at `STAGING_BYTES_MAX`.
 async fn read_into_staging_buffer(
     core: &ClientCore,
     bucket: &str,
@@ -80,8 +84,8 @@ async fn read_into_staging_buffer(
     buffer_bytes: usize,
 ) -> Result<(Buffer, GotMany), Error> {
     let buffer_bytes = buffer_bytes.clamp(1, STAGING_BYTES_MAX);
-    // Allocate from the client's buffer pool only if at least half of the pool's free space remains
-    // for concurrent calls. Otherwise use the heap.
+    // Use the client's buffer pool only if that leaves at least half of the pool's free space for
+    // concurrent calls. Otherwise use the heap.
     let buffer = if buffer_bytes <= core.client.free_bytes() / 2 {
         core.client.buffer(buffer_bytes).await?
     } else {
@@ -126,8 +130,8 @@ pub fn get_many(
             item_outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
         }
         // Once the buffer is sized from the real item sizes, each request should read at least one
-        // item. If it reads none, the objects are growing or exceed `STAGING_BYTES_MAX`. Leave them
-        // to the caller, which reads each with its own GET.
+        // item. If a request reads none, the objects are growing or exceed `STAGING_BYTES_MAX`.
+        // Leave those objects to the caller, which reads each with its own GET.
         let is_stuck = are_sizes_known && unread_indexes_and_items.0.len() == requested_count;
         if is_stuck
             || batch_result.missing_bytes

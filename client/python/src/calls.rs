@@ -51,7 +51,8 @@ pub struct ClientCore {
     runtime: Option<Runtime>,
 }
 
-/// The source or destination memory of a call, validated and ready for use.
+/// The source or destination memory of a call, after `ClientCore::resolve_memory` has made it ready
+/// for use.
 pub enum ResolvedMemory {
     Host(PythonMemory),
     Device(DeviceRegion),
@@ -133,8 +134,8 @@ impl ClientCore {
         })
     }
 
-    /// Blocks until the future returned by `call` completes. Converts its error to a Python
-    /// exception.
+    /// Blocks until the future that `call` returns has completed. Converts the future's error to a
+    /// Python exception.
     pub fn wait<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -144,7 +145,7 @@ impl ClientCore {
             .map_err(|error| errors::to_exception(py, &error))
     }
 
-    /// Like `wait`, but returns the call's error as a value. Raises an exception only if a signal
+    /// Like `wait`, but returns the future's error as a value. Raises an exception only if a signal
     /// or a `Cancellation` interrupts the wait.
     pub fn wait_for_result<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
@@ -167,8 +168,9 @@ impl ClientCore {
         })
     }
 
-    /// For GPU memory, validates the address with the CUDA driver, and waits for the CUDA stream
-    /// that writes the data. Host memory is returned unchanged.
+    /// Makes memory ready for a transfer. For GPU memory, validates the address with the CUDA
+    /// driver, and waits for pending writes on the array's CUDA stream. Host memory is returned
+    /// unchanged.
     pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<ResolvedMemory> {
         match memory {
             Memory::Host(memory) => Ok(ResolvedMemory::Host(memory)),
@@ -401,7 +403,8 @@ impl ClientCore {
     }
 
     /// Wraps `memory` in a region that the SDK can transfer data to. Uses the registration cache if
-    /// an RDMA device will access the memory and it is large enough for zero copy.
+    /// an RDMA device will access the memory, unless the memory is smaller than
+    /// `zero_copy_min_bytes`.
     fn adopt(&self, memory: PythonMemory, uses_rdma_device: bool) -> RegionSlice {
         match uses_rdma_device && memory.bytes() >= self.zero_copy_min_bytes {
             true => self.registrations.get(&self.client, memory),
@@ -602,7 +605,8 @@ impl ClientCore {
 }
 
 impl Drop for ClientCore {
-    /// Shuts down on a separate thread. The current thread may hold the GIL, so it must not block.
+    /// Shuts down on a separate thread, because the current thread may hold the GIL and must not
+    /// block.
     fn drop(&mut self) {
         let Some(shutdown) = self.take_shutdown() else {
             return;

@@ -34,14 +34,14 @@ type ReadResultTuple = (
 );
 /// An object's size, ETag, modification time (Unix ms) and headers.
 pub type ObjectTuple = (u64, String, u64, Vec<(String, String)>);
-/// One page of an object listing: objects (key, size, ETag, modification time in Unix ms), common
-/// prefixes, and the continuation token.
+/// One page of an object listing: the objects, the common prefixes, and the continuation token.
+/// Each object is (key, size, ETag, modification time in Unix ms).
 type ObjectPage = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
 /// One object version: version id, whether it is the latest, whether it is a delete marker, size,
 /// ETag, and modification time (Unix ms).
 type VersionTuple = (String, bool, bool, u64, String, u64);
-/// One page of a version listing: the entries and the continuation token. An entry is either a key
-/// with its version, or a common prefix with `None`.
+/// One page of a version listing: the entries and the continuation token. An entry is either (key,
+/// `Some(version)`) or (common prefix, `None`).
 type VersionPage = (Vec<(String, Option<VersionTuple>)>, Option<String>);
 
 /// The client class that Python sees. Its methods may be called concurrently from any number of
@@ -49,7 +49,7 @@ type VersionPage = (Vec<(String, Option<VersionTuple>)>, Option<String>);
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
     shared_core: Mutex<Option<Arc<ClientCore>>>,
-    /// Used to detect a fork: a child process inherits the client's memory, but none of the
+    /// Used to detect a fork. A child process inherits the client's memory, but none of the
     /// client's threads.
     creator_pid: u32,
 }
@@ -322,8 +322,8 @@ impl NativeClient {
 
     /// Deletes an object, or permanently deletes one version.
     ///
-    /// Returns a version id, and whether it belongs to a delete marker. The id is that of the
-    /// deleted version, or of the delete marker that this call created.
+    /// Returns the id of the deleted version, or of the delete marker that this call created. Also
+    /// returns whether that id belongs to a delete marker.
     fn delete(
         &self,
         py: Python<'_>,
@@ -345,9 +345,9 @@ impl NativeClient {
         Ok((delete_result.version_id, delete_result.is_marker))
     }
 
-    /// Lists up to `most` keys, in order. The listing resumes from `token`, the previous page's
-    /// continuation token. Without a token, it starts after the key `after`. Without either, it
-    /// starts at the first key.
+    /// Lists keys in order. `most` is the maximum number of keys. If `token` is given, it is the
+    /// previous page's continuation token, and the listing resumes there. Otherwise the listing
+    /// starts after the key `after`, or at the first key if that is not given either.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list(
         &self,
@@ -471,9 +471,9 @@ impl NativeClient {
         Ok(())
     }
 
-    /// Called in a forked child to abandon the client, which still belongs to the parent. Returns
-    /// the inherited file descriptors that the child must close. A second call returns an empty
-    /// list.
+    /// Abandons the client in a forked child, because the client still belongs to the parent.
+    /// Returns the inherited file descriptors that the child must close. A second call returns an
+    /// empty list.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let core = self.shared_core.try_lock().and_then(|mut core| core.take());
         let inherited_fds = core
@@ -528,8 +528,8 @@ impl Drop for NativeClient {
     }
 }
 
-/// If `version` is given, appends it to the bucket name as a suffix. The SDK's read methods take
-/// the version id in this form, and have no separate argument for it.
+/// If `version` is given, appends it to the bucket name as a suffix. The SDK's read methods have no
+/// separate argument for the version id, and expect it in this form.
 fn bucket_with_version_selector(bucket: &str, version: Option<&str>) -> String {
     version
         .map_or(VersionSelector::None, VersionSelector::Id)

@@ -1,8 +1,8 @@
-//! The class `tenfour._native.NativeHandle`, which reads one version of an object like an open
-//! file, and the functions that open objects.
+//! The class `tenfour._native.NativeHandle`, and the functions that open objects. A handle reads
+//! one version of an object like an open file.
 //!
-//! With the `one_sided` option, the gateway loads the object into its memory. The client then reads
-//! that memory directly, through a shared mapping or RDMA READ.
+//! With the `one_sided` option, the gateway loads the object into the gateway's memory. The client
+//! then reads that memory directly, through a shared mapping or with RDMA READ.
 
 use crate::batches::ItemOutcome;
 use crate::calls::{ClientCore, ResolvedMemory};
@@ -120,8 +120,8 @@ impl NativeHandle {
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        // `core` fails in two cases, and neither leaves anything to close. If the client is closed,
-        // so are its handles. In a forked child, the handle belongs to the parent.
+        // If `core` fails, there is nothing to close. Either the client is closed, and its handles
+        // were closed with it, or this is a forked child, and the handle belongs to the parent.
         let Ok(core) = self.core(py) else {
             return Ok(());
         };

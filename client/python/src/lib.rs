@@ -1,16 +1,23 @@
 //! The native extension of the Python package. It adapts the Rust SDK's client to Python's buffers,
 //! exceptions and threads.
 //!
-//! `python/tenfour` is the public API: names, types, defaults and NumPy support. This crate does
-//! not depend on NumPy, and treats an array like any object with the buffer protocol. Calls and
-//! retries behave as in the Rust SDK (`tenfour_client::native`).
+//! The Python code in `python/tenfour` defines the public API, including defaults and NumPy
+//! support. This crate does not depend on NumPy, and treats an array like any object with the
+//! buffer protocol. Calls and retries behave as in the Rust SDK (`tenfour_client::native`).
 //!
-//! Start reading at `client`, the class that Python sees. The module `calls` transfers object data,
-//! and `waiting` blocks until a call completes. `batches` transfers many objects in one call, and
-//! `handles` reads objects like open files.
+//! Main modules, in reading order:
 //!
-//! Invariants: no thread blocks while holding the GIL. A Python object's memory stays pinned until
-//! no transfer can access it any more. The `memory` module pins it through the buffer protocol.
+//! - `client`: the class that Python sees.
+//! - `calls`: transfers of object data.
+//! - `waiting`: blocking until a call completes.
+//! - `batches`: multi-object calls.
+//! - `handles`: file-like reads.
+//!
+//! Invariants:
+//!
+//! - No thread blocks while holding the GIL.
+//! - A Python object's memory stays pinned until no transfer can access it any more (see the
+//!   `memory` module).
 
 mod batches;
 mod calls;

@@ -1,18 +1,15 @@
 //! Exposes the memory of Python objects to the SDK.
 //!
-//! Each object is pinned by a private `memoryview`: while the view exists, the object cannot free,
-//! move or resize its memory.
+//! Each object is pinned by a private `memoryview`. While the view exists, the object cannot free,
+//! move or resize its memory. A `PythonMemory` points to that memory, and keeps the view alive.
 //!
 //! Releasing the view needs the GIL, but dropping a `PythonMemory` never waits for the GIL. If a
-//! Python thread drops the `PythonMemory`, the view is released when the GIL is next acquired. Any
-//! other thread hands the view to one of the Tokio runtime's blocking threads, which acquires the
-//! GIL.
+//! Python thread drops it, the view is released when the GIL is next acquired. If any other thread
+//! drops it, one of the Tokio runtime's blocking threads acquires the GIL and releases the view.
 //!
-//! Pinning does not stop other Python threads from accessing the memory during a call. As with
-//! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET
+//! Pinning does not stop other Python threads from modifying the memory during a call. As with
+//! `socket.recv_into`, the bytes are then unspecified. A PUT fails its digest check, and a GET
 //! raises an exception.
-//!
-//! Invariant: a `PythonMemory` points to its view's memory, and keeps the view alive.
 #![allow(unsafe_code)] // Python passes memory as a pointer and a length.
 
 mod cuda;
@@ -88,8 +85,8 @@ unsafe impl Send for PythonMemory {}
 // SAFETY: as above; only the address is exposed.
 unsafe impl Sync for PythonMemory {}
 
-// SAFETY: `_owner` is either a `memoryview`, during whose lifetime the viewed object keeps its
-// memory in place, or a `bytes` object, whose memory never moves.
+// SAFETY: `_owner` is a `memoryview` or a `bytes` object. A `memoryview` keeps the viewed object's
+// memory in place, and the memory of a `bytes` object never moves.
 unsafe impl HostMemory for PythonMemory {
     fn start(&self) -> NonNull<u8> {
         self.start
@@ -211,8 +208,8 @@ fn not_a_buffer_error(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
 /// Returns a range of `region` as a buffer that a GET can write to.
 pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
     // SAFETY: Python cannot guarantee that no other thread accesses the object. `HostRegion` allows
-    // concurrent access, and only leaves the contents unspecified. Memory safety does not depend on
-    // the contents, which are only hashed, copied and compared.
+    // concurrent access, which at worst leaves the contents unspecified. Memory safety does not
+    // depend on the contents, because they are only hashed, copied and compared.
     unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }
 

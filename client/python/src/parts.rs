@@ -1,12 +1,12 @@
-//! Multipart uploads. They store objects that are too large for one PUT, and limit the data that
-//! must be resent after a broken connection.
+//! Multipart uploads. They store objects that are too large for one PUT. They also limit how much
+//! data must be resent after a broken connection.
 //!
-//! Invariant: a failed upload is aborted before the call returns, since the program may be about to
-//! exit. The upload is left behind only if no gateway responds within [`ABORT_TIMEOUT`], or if the
-//! process is killed. Any S3 client can then abort it.
+//! Invariant: a failed upload is aborted before the call returns, because the program may be about
+//! to exit. The upload is left behind only if no gateway responds within [`ABORT_TIMEOUT`], or if
+//! the process is killed. Any S3 client can then abort it.
 //!
-//! A gateway restart does not fail an upload, because each request is retried until the client's
-//! retry timeout expires.
+//! An upload survives a gateway restart, because each request is retried until the client's retry
+//! timeout expires.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -89,8 +89,8 @@ impl<'a> Upload<'a> {
             part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
         );
         let uploaded_parts = upload_parts_future.await.map_err(|error| match error {
-            // Creating the upload or uploading a part never changes the object. So even if that
-            // step's outcome is unknown, the PUT as a whole has definitely failed.
+            // Neither creating the upload nor uploading a part changes the object. Even if the
+            // outcome of such a request is unknown, the object has definitely not been stored.
             Error::OutcomeUnknown => Error::Broken,
             error => error,
         })?;

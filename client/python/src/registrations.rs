@@ -1,13 +1,13 @@
 //! Caches RDMA memory registrations, so that later calls with the same memory need not register it
 //! again. A registered range of memory is called a region.
 //!
-//! Each entry pins its Python object, so that the address cannot be reused for other memory. To
-//! bound the pinned memory, the cache is limited in bytes and in entries, and evicts the least
-//! recently used entry. Idle entries also expire, so that an object is freed soon after the program
-//! drops it.
-//!
-//! While an object is cached, it cannot be resized (`bytearray.extend` raises an exception).
+//! Each entry pins the Python object that owns the memory, so that the address cannot be reused for
+//! other memory. A pinned object cannot be resized, so `bytearray.extend` raises an exception.
 //! [`RegistrationCache::clear`] releases all entries.
+//!
+//! To bound the pinned memory, the cache is limited in bytes and in entries. It evicts the least
+//! recently used entry first. Idle entries also expire, so that an object is freed soon after the
+//! program drops it.
 //!
 //! Invariant: eviction never deregisters a region that a transfer is using, because the transfer
 //! holds its own reference to the region.
@@ -24,7 +24,7 @@ const ENTRIES_MAX: usize = 128;
 /// Entries unused for this long are evicted.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An LRU cache of registered regions; see the module documentation.
+/// An LRU cache of registered regions.
 pub struct RegistrationCache {
     bytes_max: usize,
     /// Least recently used first.

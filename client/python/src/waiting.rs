@@ -1,9 +1,9 @@
 //! Blocks a Python thread until an SDK call, or a client's shutdown, completes.
 //!
 //! The calling thread polls the call's future itself. The Tokio runtime's threads only drive the
-//! connection. While it waits, the calling thread checks for signals, so Ctrl-C interrupts it.
-//! Another thread can also interrupt it with a [`Cancellation`]. After an interruption, the call's
-//! Python buffer stays pinned until any transfer in flight has ended.
+//! connection. The calling thread checks for signals while it waits, so Ctrl-C interrupts the wait.
+//! Another thread can also interrupt the wait with a [`Cancellation`]. After an interruption, the
+//! call's Python buffer stays pinned until any transfer in flight has ended.
 //!
 //! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the Tokio
 //! runtime's `block_on`.
@@ -28,7 +28,8 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
-    /// The signal of the `Cancellation` whose `run` method is executing on this thread, if any.
+    /// Notified to cancel the SDK call on this thread. Set only while `Cancellation::run` is
+    /// executing on this thread.
     static CANCEL_SIGNAL: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
@@ -61,9 +62,9 @@ impl Cancellation {
     }
 }
 
-/// Runs `call` on this thread with the GIL released. Returns early if the call is cancelled, or if
-/// a Python signal handler raises an exception. Signal handlers run outside the Tokio runtime's
-/// `block_on`, so they may make SDK calls of their own.
+/// Runs the future that `call` returns on this thread, with the GIL released. Returns early if it
+/// is cancelled, or if a Python signal handler raises an exception. Signal handlers run outside the
+/// Tokio runtime's `block_on`, so they may make SDK calls of their own.
 #[allow(
     clippy::redundant_closure_for_method_calls,
     reason = "passing the method directly does not compile: it is not generic over all lifetimes"

@@ -17,8 +17,8 @@ fn test_binary_dir() -> PathBuf {
         .to_path_buf()
 }
 
-/// Returns the Python interpreter of the virtual environment that `./check` installs. In CI, a
-/// missing environment is a failure. Elsewhere, this prints a skip notice and returns `None`.
+/// Returns the Python interpreter of the virtual environment that `./check` installs. If the
+/// environment is missing, panics in CI. Outside CI, prints a skip notice and returns `None`.
 fn venv_python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
     let try_import = |modules: &str| {

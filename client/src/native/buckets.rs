@@ -1,7 +1,7 @@
 //! Creates, lists and deletes buckets.
 //!
-//! Over RDMA, these are sent as object operations (PUT, LIST and DELETE) with a specially encoded
-//! bucket name.
+//! Over RDMA, each of these operations is sent as an object operation (PUT, LIST or DELETE) with a
+//! specially encoded bucket name.
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected_response};

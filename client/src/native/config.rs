@@ -9,43 +9,45 @@ use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 /// The configuration of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// The gateways' addresses, in the order in which they are tried. Within a run of consecutive
-    /// `verbs` addresses, the client prefers those that it reaches through an RDMA device close to
-    /// this process's CPUs.
+    /// The gateways' addresses, in the order in which they are tried. The client may reorder
+    /// consecutive `verbs` addresses, to prefer those that it reaches through an RDMA device close
+    /// to this process's CPUs.
     pub endpoints: Vec<Endpoint>,
     /// The user's access key.
     pub access_key: String,
     /// The user's secret key. It is never sent.
     pub secret_key: String,
     /// The session token of temporary STS credentials; none by default. Once the credentials
-    /// expire, calls fail with `ExpiredToken`, so create a new client with fresh credentials before
-    /// then.
+    /// expire, calls fail with `ExpiredToken`. Create a new client with fresh credentials before
+    /// that happens.
     pub session_token: Option<String>,
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
     /// HTTP endpoint, such as `http://127.0.0.1:9000`, to use when no gateway can be reached over
     /// RDMA within a second. None by default, so that a client never falls back silently.
     ///
-    /// Over HTTP, the server is not authenticated, nothing is encrypted, and only whole objects are
-    /// verified against their checksums. An attacker who can block RDMA can force this fallback.
+    /// Over HTTP, the server is not authenticated and nothing is encrypted. Reads of whole objects
+    /// are verified against their checksums, but range reads are not. An attacker who can block
+    /// RDMA can force this fallback.
     pub fallback_http: Option<String>,
     /// Size in bytes of the client's buffer pool, which is registered for RDMA. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login; 10 s by default. Until the client has connected
-    /// once, this also limits the total time of `Client::connect` and of each call, including
-    /// retries. A wrong address therefore fails fast.
+    /// Timeout for connecting, including login; 10 s by default. Until the first connection
+    /// succeeds, this timeout also applies to the whole of `Client::connect` and of each call,
+    /// including their retries. A wrong address therefore fails fast.
     pub connect_deadline: Duration,
     /// Response timeout; 120 s by default. If a call gets no response for this long, the client
     /// closes the connection. Every message that the gateway sends for the call resets the timer.
-    /// For a call that transfers data before the response, the timeout grows by one second per 256
-    /// KiB.
+    /// If the call transfers data, the timeout grows by one second per 256 KiB.
     pub answer_deadline: Duration,
     /// Selects the calls that are retried, and limits the time spent retrying.
     pub retry: RetryPolicy,
     /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
     /// gateway is on another host and supports encryption. Other connections are encrypted only if
-    /// the gateway requires it. Over `verbs` and `shm` (shared memory), encryption adds one pass
-    /// over all data, and uploads are also copied once.
+    /// the gateway requires it.
+    ///
+    /// Over `verbs` and `shm` (shared memory), encryption costs one extra pass over all data, and
+    /// one extra copy of uploaded data.
     ///
     /// [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
@@ -117,8 +119,8 @@ pub struct RetryPolicy {
     /// Maximum number of attempts per call, including the first; 5 by default. Retries made within
     /// `patience` of the first failure are not counted. A value of 1 disables all retries.
     pub attempts_max: u32,
-    /// The retry timeout: how long to keep retrying while a gateway is unreachable or unavailable,
-    /// as during a restart. One minute by default.
+    /// The retry timeout, one minute by default. A call is retried for this long while a gateway is
+    /// unreachable or unavailable, for example during a restart.
     pub patience: Duration,
     /// Delay before the first retry; it doubles each time, up to one second. 50 ms by default.
     pub pause: Duration,
@@ -150,8 +152,8 @@ pub enum PutMode {
     /// The client writes into the gateway's memory. A small object goes into a request slot, and a
     /// larger one is written chunk by chunk.
     Push,
-    /// The gateway reads the client's memory. The gateway may be unable to read a buffer that is
-    /// not from the client's buffer pool. Such a buffer is transferred as with `Push`.
+    /// The gateway reads the client's memory. If the buffer is not from the client's buffer pool,
+    /// the gateway may be unable to read it. In that case the buffer is transferred as with `Push`.
     Pull,
 }
 
@@ -164,8 +166,8 @@ pub struct PutOptions {
     pub precondition: Precondition,
     /// A checksum of the data, which the gateway verifies and stores.
     pub checksum: Option<Checksum>,
-    /// The algorithm of the checksum that the gateway computes and stores if `checksum` is not
-    /// given. CRC-64/NVME by default.
+    /// If `checksum` is not given, the gateway computes and stores a checksum with this algorithm.
+    /// CRC-64/NVME by default.
     pub keep: Option<ChecksumKind>,
     /// The MD5 of the data, which the gateway verifies.
     pub md5: Option<[u8; 16]>,
@@ -180,8 +182,8 @@ pub struct CompleteOptions {
     pub precondition: Precondition,
     /// The checksum of the whole object, verified by the gateway.
     pub checksum: Option<Checksum>,
-    /// Whether `checksum` is a full-object checksum (`Some(true)`) or a composite of the parts'
-    /// checksums (`Some(false)`); `None` if not specified.
+    /// `Some(true)` if `checksum` is a full-object checksum, `Some(false)` if it is a composite of
+    /// the parts' checksums, or `None` if unspecified.
     pub full_object: Option<bool>,
     /// The size of the whole object, verified by the gateway.
     pub size: Option<u64>,

@@ -2,13 +2,12 @@
 //!
 //! With an RDMA NIC, the gateway reads and writes GPU memory in place, and the GPU computes the
 //! data's digest. No data passes through the host. For each request, the client gives the gateway
-//! temporary RDMA access to the memory (a grant). This requires a GPU driver that exports its
-//! memory (DMA-BUF), and a NIC that can register that memory. The client detects support by
-//! attempting the registration.
+//! temporary RDMA access to the memory (a grant).
 //!
-//! Without that support, and for small transfers, data is copied through host memory. The client
-//! logs the reason for this fallback once. [`super::HostMemoryCounters`] counts both in-place and
-//! copied transfers.
+//! In-place transfers need a GPU driver that exports its memory through DMA-BUF, and a NIC that can
+//! register that memory. The client detects this support by attempting the registration. Without
+//! it, data is copied through host memory, and the client logs the reason once. Small transfers are
+//! always copied. [`super::HostMemoryCounters`] counts both in-place and copied transfers.
 //!
 //! Invariant: the value that owns the GPU memory is dropped only after all access to the memory has
 //! ended.
@@ -109,7 +108,7 @@ impl DeviceRegion {
         })
     }
 
-    /// Returns a region for the same memory that also owns `guard`. `guard` is dropped once the
+    /// Returns a region for the same memory that also owns `guard`. The guard is dropped once the
     /// returned region and its slices are no longer in use, even if other regions of the same
     /// memory still exist.
     pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
@@ -586,8 +585,8 @@ impl Client {
     }
 }
 
-/// Converts the grant errors that still allow a copy through host memory to `Ok(None)`. Other
-/// results pass through.
+/// Returns `Ok(None)` if the grant failed but the data can still be copied through host memory.
+/// Otherwise returns the grant or its error.
 fn grant_or_copy_fallback(
     grant_result: Result<DeviceGrant, GrantError>,
 ) -> Result<Option<DeviceGrant>, Failure> {

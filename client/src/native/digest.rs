@@ -1,5 +1,5 @@
-//! Digests and checksums of object data. They are computed in chunks, and yield to the runtime in
-//! between, so that a call can be cancelled while it is hashing.
+//! Digests and checksums of object data. Hashing yields to the runtime after each chunk, so that a
+//! call can be cancelled while it is hashing.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use crc_fast::CrcAlgorithm;
@@ -19,8 +19,8 @@ async fn for_each_chunk_yielding(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
     }
 }
 
-/// The hash algorithm that verifies the data sent over a connection of tenfour's native (non-HTTP)
-/// protocol.
+/// The hash algorithm that verifies the data sent over one connection to a gateway. Not used over
+/// HTTP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DigestKind {
     Blake3,

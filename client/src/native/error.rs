@@ -24,8 +24,8 @@ pub enum Error {
     /// The gateway rejected the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The request definitely had no effect. The connection broke, an HTTP connection could not be
-    /// established, or no response arrived in time.
+    /// The connection broke, an HTTP connection could not be established, or no response arrived in
+    /// time. The request definitely had no effect.
     #[error(
         "the connection to the gateway failed or could not be established; nothing was changed"
     )]
@@ -97,7 +97,7 @@ impl Error {
 }
 
 /// The error for a gateway that could not be reached. It dereferences to the underlying
-/// [`ConnectError`], and adds the gateway's address to its message.
+/// [`ConnectError`]. Its message is that error's message, prefixed with the gateway's address.
 #[derive(Debug, Clone)]
 pub struct NotConnected {
     endpoint: Option<Endpoint>,

@@ -40,8 +40,8 @@ use tenfour_types::native::handles::{NO_SUCH_HANDLE, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::native::{self, Conditions, ObjectInfo, Refusal, Retry, Tag};
 use tokio::time::Instant;
 
-/// Maximum size of one request in `read_at`, which receives the data into a buffer from the
-/// client's pool and then copies it out.
+/// Maximum size of one request in `read_at`. That function receives the data into a staging buffer
+/// from the client's pool, and then copies it out.
 const STAGING_BYTES_MAX: usize = 8 << 20;
 /// After a gateway withdraws its in-memory copy of an object, the client waits at least this long
 /// before asking it to load the object again.
@@ -60,13 +60,13 @@ struct HandleInner {
     key: String,
     object: ObjectInfo,
     options: OpenOptions,
-    /// The gateway session that pins the version, or what is needed to read it unpinned. `None`
-    /// once the handle is closed.
+    /// How reads reach the opened version: through a gateway session that pins it, or with
+    /// conditional GETs. `None` once the handle is closed.
     binding: RwLock<Option<Arc<Binding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
-    /// Held while asking the gateway to load the object. Each load returns RDMA read permissions
-    /// (grants), and a concurrent second load would invalidate those of the first.
+    /// Held while asking the gateway to load the object. Each load returns RDMA read permissions,
+    /// and a concurrent second load would invalidate the permissions of the first.
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested. If so, the object is loaded again after it is reopened.
     was_load_requested: AtomicBool,
@@ -86,7 +86,7 @@ pub enum ReadMode {
     RdmaRead,
     /// By requests to a gateway, which keeps the version readable.
     Request,
-    /// By conditional GETs. Nothing keeps the version readable: in a bucket without versioning,
+    /// By conditional GETs. Nothing keeps the version readable. In a bucket without versioning,
     /// reads fail with `StaleHandle` after an overwrite or a delete.
     Unpinned,
     /// The handle is closed, so reads fail.
@@ -234,8 +234,8 @@ impl ObjectHandle {
     /// A synchronous [`ObjectHandle::read_at`] for a mapped object. Returns `None` if the object is
     /// not mapped or its data fails verification. The caller must then use `read_at`.
     ///
-    /// This function notices that the gateway has withdrawn its copy only while the client's Tokio
-    /// runtime is running, because a task on that runtime receives the notification.
+    /// A task on the client's Tokio runtime learns when the gateway withdraws its copy. If that
+    /// runtime is not running, this function does not notice a withdrawal.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         let length = self.clamp_to_object_end(offset, destination.len());
         let is_valid = self

@@ -2,20 +2,23 @@
 //! the client's pool. Whether the CPU copies the data depends on the transport:
 //!
 //! - Over `verbs`, the gateway's RDMA device reads and writes the memory in place, with no CPU
-//!   copy. If the memory cannot be registered, PUTs and GETs are staged through a pool buffer.
-//! - Over `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory
-//!   and the transport.
-//! - Over `shm`, the gateway cannot read the memory, so a PUT is staged through a pool buffer in
+//!   copy. If the memory cannot be registered, PUTs and GETs are copied through a pool buffer.
+//! - Over `tcp`, data is copied once, directly between the memory and the transport. So are GETs
+//!   over `shm` and HTTP.
+//! - Over `shm`, the gateway cannot read the memory, so a PUT is copied through a pool buffer in
 //!   chunks.
 //!
-//! For a small PUT, the client instead writes the data into a gateway buffer to which it already
-//! has write access.
+//! A small PUT is an exception. The client writes its data into a gateway buffer to which it
+//! already has write access.
 //!
 //! Invariant: however a call ends, the memory stays alive until nothing can access it. Two owners
-//! ensure this. The gateway's remote access right (a grant) holds the memory until the gateway has
-//! responded or the connection is dead; see `link`. The transport holds the memory until the RDMA
-//! device has released it; see `tenfour_rdma::HostRegion`. Dropping a future or interrupting a
-//! thread only abandons the response.
+//! ensure this:
+//!
+//! - A grant, which is the gateway's right to access the memory, holds it until the gateway has
+//!   responded or the connection is dead (see `link`).
+//! - The transport holds it until the RDMA device has released it (see `tenfour_rdma::HostRegion`).
+//!
+//! Dropping a future or interrupting a thread only abandons the response.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected_response};

@@ -133,8 +133,8 @@ impl HttpClient {
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.server_has_responded.store(true, Ordering::Relaxed);
         }
-        // The caller sees only `Error::Broken`, so log the cause here. It may show that the address
-        // is wrong.
+        // The caller sees only `Error::Broken`, so log the cause here. The cause may show that the
+        // endpoint's address is wrong.
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.server_has_responded()
         {
@@ -220,9 +220,9 @@ impl HttpClient {
                 false,
             )
             .await;
-        // Reading an object's checksums requires access to its encryption key, so asking for them
-        // may have caused the rejection. A HEAD error has no body that would confirm this. Retry
-        // without asking for checksums.
+        // The request asked for checksums, which requires access to the object's encryption key.
+        // That may be why it was rejected, but a HEAD error has no body that could confirm it.
+        // Retry without asking for checksums.
         let may_lack_key_access = |failure: &Failure| {
             matches!(
                 failure.error.code(),
@@ -502,8 +502,8 @@ impl HttpClient {
         let response = self.send(request, true).await?;
         let completed_version_id = version_id_from_headers(response.headers());
         let text = read_response_text(response, true).await?;
-        // CompleteMultipartUpload can fail with status 200. If it is slow, the server sends the
-        // status before it has finished, and reports any error in the body.
+        // CompleteMultipartUpload can fail with status 200. If completion is slow, the server sends
+        // the status early, and reports any error in the body.
         if let Some(code) = element_text(&text, "Code") {
             return Err(rejection_from_code(
                 code,

@@ -50,7 +50,7 @@ pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const GRANT_BYTES_MAX: usize = 1 << 30;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
-/// What a pending request receives: a message from the gateway, or the loss of the connection.
+/// An event for a pending request: a message from the gateway, or the loss of the connection.
 pub(super) enum RequestEvent {
     /// In a `PutMode::Push` PUT, the gateway is ready for a chunk. Holds the chunk's index, and the
     /// gateway memory that the client must write it to.
@@ -98,10 +98,10 @@ impl RequestGrants {
     }
 }
 
-/// Represents the gateway's in-memory copy of an open object, which the client reads without
-/// sending requests (one-sided). Dropping the guard sets `is_withdrawn`, so that reads stop using
-/// the copy. The guard is dropped when the gateway withdraws the copy, the object handle is closed,
-/// or the connection ends.
+/// Tracks a loaded copy, which is an object that the gateway holds in memory so that the client can
+/// read it without sending requests. Dropping the guard sets `is_withdrawn`, so that reads stop
+/// using the copy. The guard is dropped when the gateway withdraws the copy, the object handle is
+/// closed, or the connection ends.
 pub(super) struct LoadedCopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
@@ -156,8 +156,8 @@ pub(super) struct LinkState {
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
-    /// When the gateway's current run of `ServiceUnavailable` responses started. `None` if its last
-    /// response was something else.
+    /// The time since which all of the gateway's responses have been `ServiceUnavailable`. `None`
+    /// if its last response was something else.
     pub(super) unavailable_since: Option<Instant>,
     /// The gateway's in-memory copies that this client may currently read, keyed by object handle
     /// id.
@@ -427,8 +427,8 @@ impl Link {
     }
 
     /// Writes a request message, followed by the object's data, to a slot in the gateway's memory.
-    /// Both are first copied into `staging_buffer`, whose length must be exactly
-    /// `slot_body_offset(message.len()) + object_data.len()`.
+    /// Both are first copied into `staging_buffer`. Its length must be exactly
+    /// `slot_body_offset(message_bytes.len()) + object_data.len()`.
     async fn write_slot(
         &self,
         mut staging_buffer: Buffer,
@@ -480,8 +480,8 @@ impl Link {
 }
 
 /// Reserves a slot for one request. If the guard is dropped before the slot is written, it puts the
-/// slot back on the free list. A written slot comes back from the gateway, with the reply to its
-/// request.
+/// slot back on the free list. Once the slot is written, the gateway returns it with the response
+/// to the request.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
     slot: RequestSlot,

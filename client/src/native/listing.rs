@@ -35,8 +35,8 @@ impl Client {
     }
 
     /// Lists keys, and passes the entries to `on_entries` in batches as they arrive. A slow
-    /// callback applies backpressure to the gateway. Once `on_entries` has been called, failures
-    /// are no longer retried. Returns the continuation token, if there are more keys.
+    /// callback applies backpressure to the gateway. A failure is retried only if `on_entries` has
+    /// not been called yet. Returns the continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,

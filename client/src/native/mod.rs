@@ -100,7 +100,7 @@ struct ClientInner {
 
 impl Client {
     /// Registers the buffer pool and connects to the first reachable gateway. If none is reachable,
-    /// the client falls back to HTTP. If no HTTP address is configured, it instead retries for up
+    /// the client falls back to HTTP. Without an HTTP address, it keeps trying the gateways for up
     /// to [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
@@ -124,7 +124,7 @@ impl Client {
         if transport_providers.is_empty()
             || (config.fallback_http.is_some() && !transport_providers.contains(&Provider::Tcp))
         {
-            // The buffer pool belongs to the RDMA `Domain`, and a domain cannot be opened without a
+            // The buffer pool belongs to the RDMA `Domain`, which cannot be opened without a
             // working transport. TCP always works, so add it, even if all calls will go over HTTP.
             transport_providers.push(Provider::Tcp);
         }

@@ -1,9 +1,9 @@
 //! The client's connections to storage nodes. They are used for direct reads, in which the nodes
 //! write chunks of an object straight to the client. The connections belong to one gateway session.
 //!
-//! The client connects to a node the first time the gateway assigns a chunk to that node. If that
-//! fails, the gateway relays the node's chunks, and the client retries the connection with
-//! exponential backoff.
+//! The client connects to a node the first time the gateway assigns a chunk to that node. If
+//! connecting fails, the gateway reads that node's chunks and relays them to the client. The client
+//! retries the connection with exponential backoff.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -17,8 +17,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// Timeout for connecting to one endpoint of a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a read waits for a connection attempt. After that, it lets the gateway relay the node's
-/// chunks. It does not wait at all if the previous attempt failed.
+/// How long a read waits for a connection attempt. After that, the read lets the gateway relay the
+/// node's chunks. A read does not wait at all if the previous attempt failed.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Initial and maximum delay before another attempt to connect to a node.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));

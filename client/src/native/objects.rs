@@ -220,8 +220,8 @@ impl Client {
     /// Like `delete_object`, but `bucket` may end in a `VersionSelector` suffix, as in
     /// `photos?versionId=…`. In that case, only that version is deleted.
     ///
-    /// Set `is_permanent_delete` when deleting any version except the `null` version. Other version
-    /// ids are never reused, so such a delete is safe to retry.
+    /// Set `is_permanent_delete` when deleting a specific version, unless it is the `null` version.
+    /// The ids of all other versions are never reused, so deleting them is safe to retry.
     pub(super) async fn delete_object_or_version(
         &self,
         bucket: &str,

@@ -27,7 +27,7 @@ pub(super) type StoredWithVersionId = (Stored, Option<String>);
 
 impl Client {
     /// Stores `body` as an object. On success, the object is durable and visible. Dropping the
-    /// future does not undo the PUT: the object is stored either completely or not at all.
+    /// future does not undo the PUT. The object is then stored either completely or not at all.
     pub async fn put_object(
         &self,
         bucket: &str,
@@ -270,8 +270,8 @@ impl PutAttempt<'_> {
                 .grant_read(self.body.clone(), range, GRANT_TTL);
             let grant = match grant {
                 Ok(grant) => grant,
-                // Fall back to push. The gateway cannot use RDMA READ over an encrypted connection,
-                // or on some kinds of caller-owned memory.
+                // Fall back to push mode. The gateway cannot use RDMA READ over an encrypted
+                // connection, or on some kinds of caller-owned memory.
                 Err(GrantError::NotShared) => return self.send_in_push_mode().await,
                 Err(GrantError::NoResources) if self.body.is_externally_owned() => {
                     return self.send_in_push_mode().await;
@@ -335,7 +335,8 @@ impl PutAttempt<'_> {
 }
 
 /// Waits for the response to a PUT. The gateway must already have the whole body, or be able to
-/// read it. It may therefore commit at any time, so a broken connection leaves the outcome unknown.
+/// read it. The gateway may therefore commit at any time, so a broken connection leaves the outcome
+/// unknown.
 pub(super) async fn await_put_response(
     client: &Client,
     link: &Link,

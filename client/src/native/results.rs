@@ -5,7 +5,7 @@ use super::error::{Failure, unexpected_response};
 use tenfour_types::native::{Entry, ObjectInfo, Range, VersionEntry};
 use tenfour_types::{Checksum, ETag};
 
-/// The transports that carried a call's data on each of its two hops.
+/// The transports that carried a call's data: client to gateway, and gateway to storage nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Served {
     /// Transport between client and gateway: `shm`, `tcp`, `verbs` or `http`.

@@ -1,9 +1,11 @@
 //! Retry policy: which failed calls are retried, and why that is safe.
 //!
-//! An attempt had no effect if it failed *before* its request was sent, or if the gateway rejected
-//! it with a retryable error. Any call can then be retried. A PUT in which the client writes the
-//! chunks (push mode) also had no effect if it failed before its last chunk. The gateway commits
-//! nothing until it has every byte.
+//! Any call can be retried if the failed attempt had no effect. That is certain in three cases:
+//!
+//! - The attempt failed *before* its request was sent.
+//! - The gateway rejected the request with a retryable error.
+//! - A PUT in push mode, in which the client writes the chunks, failed before its last chunk. The
+//!   gateway commits nothing until it has every byte.
 //!
 //! The outcome is unknown if the connection broke *after* the request was sent, or if the gateway
 //! reports it as unknown. The change is atomic, but it may have been applied, or may still be
@@ -11,9 +13,9 @@
 //!
 //! - GET, HEAD and LIST: they change nothing.
 //! - PUT or DELETE with `If-Match`, and PUT with `If-None-Match: *`: if another client wrote in
-//!   between, the retry's precondition fails. The exception is a client that restored exactly the
-//!   state that the precondition expects, since ETags depend only on content. That is harmless,
-//!   because the caller has agreed to replace that state.
+//!   between, the retry's precondition fails. It can still hold if the other client restored
+//!   exactly the expected state, because ETags depend only on content. That is harmless, because
+//!   the caller has agreed to replace that state.
 //! - DELETE of a specific version: it cannot remove another client's newer version.
 //! - UploadPart: it stores the same bytes under the same part number, and only the upload's creator
 //!   uses the upload id.
@@ -36,10 +38,10 @@
 //! abort that finds nothing left to remove, and a `create_bucket` that gets
 //! `BucketAlreadyOwnedByYou`.
 //!
-//! A gateway restart takes seconds. So for a period after the first failure
-//! (`RetryPolicy::patience`), retries do not count against the attempt limit. Until the client has
-//! received its first response, this period is capped at `ClientConfig::connect_deadline`, so that
-//! wrong addresses fail fast.
+//! A gateway restart takes seconds. To outlast one, retries do not count against the attempt limit
+//! during the retry timeout (`RetryPolicy::patience`), which starts at the first failure. Until the
+//! client has received its first response, the retry timeout is capped at
+//! `ClientConfig::connect_deadline`, so that wrong addresses fail fast.
 //!
 //! The backoff doubles up to one second. It has jitter, so that clients that lost the same gateway
 //! do not all reconnect at once.
@@ -141,9 +143,9 @@ impl RetryState {
 impl Client {
     /// Repeats a call until it succeeds, fails permanently, or runs out of attempts.
     ///
-    /// `attempt_once` is deliberately a closure that returns a future, and not an `AsyncFnMut`. If
-    /// an async closure borrows its environment, the compiler cannot prove that the resulting
-    /// future is `Send`. Callers could then not spawn the call.
+    /// `attempt_once` is a closure that returns a future, not an `AsyncFnMut`. With an async
+    /// closure that borrows its environment, the compiler could not prove that the call's future is
+    /// `Send`. Callers could then not spawn the call.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         retry_state: &mut RetryState,

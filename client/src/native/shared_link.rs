@@ -1,8 +1,8 @@
 //! Establishes and replaces the gateway connection (`Link`) that all calls of a client share.
 //!
-//! A single task connects on behalf of all waiting calls. A call may have a fallback, which is
-//! either HTTP or the old connection that is being replaced. Such a call waits only briefly for the
-//! new connection. Calls in flight on a replaced connection run to completion on that connection.
+//! A single task connects on behalf of all waiting calls. A call waits only briefly for the new
+//! connection if it has a fallback route, which is either HTTP or the old connection. When a
+//! connection is replaced, its calls in flight run to completion on it.
 
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// After a failed connection attempt, calls use their fallback for this long before the client
-/// tries again. Also the minimum time between two failovers to another gateway.
+/// After a failed connection attempt, calls use their fallback route for this long before the
+/// client tries to connect again. Also the minimum time between two failovers to another gateway.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Used for two timeouts:
 ///
@@ -28,8 +28,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 ///   attempt's start.
 /// - How long a gateway must keep returning `ServiceUnavailable` before the client fails over.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Age at which a connection is replaced. The gateway limits a session's lifetime. Replacing the
-/// connection one hour earlier gives calls in flight time to finish.
+/// Age at which a connection is replaced. This is one hour less than the gateway's limit on a
+/// session's lifetime, so that calls in flight have time to finish.
 const LINK_MAX_AGE: Duration = Duration::from_millis(SESSION_LIFETIME_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
@@ -78,9 +78,9 @@ impl SharedLink {
     /// Returns the endpoints to try, with their indexes, starting at `first_endpoint_index`.
     ///
     /// If the current connection still works and is being replaced only because of its age, returns
-    /// only that connection's endpoint. The client does not move to another gateway, even if this
-    /// one has no capacity for a second connection. It keeps retrying until it connects or the
-    /// current session ends.
+    /// only that connection's endpoint. The client then stays with its gateway, even if that
+    /// gateway has no capacity for a second connection. The client keeps retrying until it connects
+    /// or the current session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let endpoint_count = if self.current_link.is_some() {
             1
@@ -321,8 +321,8 @@ async fn connect_to_first_available(
 }
 
 /// Returns whether a connect error must fail the call, without trying other endpoints or HTTP.
-/// Rejected credentials are fatal, because every endpoint would reject them. A peer that fails
-/// authentication is fatal, because it could otherwise force a silent downgrade to HTTP.
+/// Rejected credentials are fatal, because every endpoint would reject them. A peer's failure to
+/// authenticate itself is fatal too. Otherwise an impostor could force a silent downgrade to HTTP.
 fn is_fatal_connect_error(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

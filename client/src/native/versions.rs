@@ -1,8 +1,8 @@
 //! Variants of the object calls for versioned buckets. They either address one version, or return
 //! the id of the version that they created.
 //!
-//! A request expresses this with a suffix on the bucket name, called a selector
-//! (`VersionSelector`), as in `photos?versions`.
+//! A request names a version, or asks for the new version's id, with a suffix on the bucket name,
+//! as in `photos?versions`. This suffix is called a selector (`VersionSelector`).
 //!
 //! A gateway that is too old to support versioning rejects reads and deletes of a specific version.
 //! Writes to such a gateway succeed, but return no version id.

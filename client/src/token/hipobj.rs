@@ -1,6 +1,7 @@
-//! Client side of the `hipobj-rc-v2` protocol, which negotiates each transfer separately. The
-//! client sends a "prepare" request over HTTP, connects a queue pair, and sends a "ready" request.
-//! The data moves while the "ready" request is outstanding.
+//! Client side of `hipobj-rc-v2`, the S3 over RDMA protocol of AMD's hipObject library. Each
+//! transfer is negotiated separately. The client sends a "prepare" request over HTTP, connects a
+//! queue pair, and sends a "ready" request. The data moves while the "ready" request is
+//! outstanding.
 //!
 //! For a PUT, the client writes into memory that the gateway has exposed. For a GET, the gateway
 //! writes into memory that the client has exposed.
@@ -28,13 +29,13 @@ use tokio::time::{sleep, timeout};
 /// time to connect its queue pair. Packets that arrive earlier would be lost and have to be
 /// retransmitted.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Timeout for the receive completion of the gateway's last RDMA WRITE in a GET. It starts when the
-/// gateway reports over HTTP that it has written everything.
+/// In a GET, how long to wait for the gateway's last RDMA WRITE to arrive, after the gateway has
+/// responded to the "ready" request.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {
-    /// Stores `body` as an object, using a negotiated (`hipobj-rc-v2`) transfer. If `part` gives an
-    /// upload id and a part number, stores it as that part of a multipart upload instead.
+    /// Stores `body` as an object, using a negotiated (`hipobj-rc-v2`) transfer. To upload a part
+    /// of a multipart upload instead, pass the upload id and the part number in `part`.
     pub async fn put_agreed(
         &self,
         (bucket, key): (&str, &str),

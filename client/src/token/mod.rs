@@ -1,6 +1,6 @@
 //! A client for token-based S3 over RDMA. Requests are sent over HTTP, with a header (the token)
-//! that describes client memory. Bodies move between the gateway and that memory over an RDMA
-//! reliable connection.
+//! that describes a buffer in the client's memory. Object data moves between the gateway and that
+//! buffer over an RDMA reliable connection (RC).
 //!
 //! There are two protocols. In `s3rdma-rc`, one [`TokenConnection`] serves many requests. In
 //! `hipobj-rc-v2`, each transfer is negotiated separately ([`TokenClient::put_agreed`],
@@ -40,7 +40,7 @@ pub struct TokenClientConfig {
     pub access_key: String,
     /// The user's secret key. It is never transmitted.
     pub secret_key: String,
-    /// The session token of temporary credentials; none by default.
+    /// The STS session token, for temporary credentials. Defaults to `None`.
     pub session_token: Option<String>,
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
@@ -279,8 +279,8 @@ fn queue_pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
     }
 }
 
-/// Builds the error for an empty or inverted range, which the client rejects without sending a
-/// request. It has the same error code as in the native client.
+/// Builds the error for an empty or inverted range, which is rejected without sending a request.
+/// Uses the same error code as [`crate::native`].
 fn empty_range_error() -> TokenCallError {
     TokenCallError::Http(ClientError::Status {
         status: StatusCode::BAD_REQUEST,

@@ -1,5 +1,5 @@
-//! Default values of configuration options. The fields that use them, in the sibling modules,
-//! document their meaning and units.
+//! Default values of configuration options. For an option's meaning and unit, see the field in a
+//! sibling module that uses its default.
 
 use std::time::Duration;
 use tenfour_node::config::{SCRUB_BYTES_PER_SECOND_DEFAULT, SCRUB_CYCLE_DEFAULT};
@@ -92,8 +92,7 @@ pub(crate) fn codec() -> String {
 pub(crate) fn etag() -> String {
     "md5".to_owned()
 }
-/// Default value of the `sigv2` option, which selects the requests that may use Signature Version
-/// 2.
+/// Default value of the `sigv2` option, which selects the requests that may be signed with SigV2.
 pub fn sigv2() -> String {
     "presigned".to_owned()
 }

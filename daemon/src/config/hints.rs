@@ -1,15 +1,15 @@
 //! Adds the line number and a spelling suggestion to errors about a configuration file's options.
 //!
-//! A process reads either its own file or the shared file, a `cluster.toml` that all hosts use.
-//! Options are validated only after the process's settings are extracted and environment overrides
-//! are applied. Line numbers are lost by then, so this module finds the line by searching the file
-//! for the option's name.
+//! A process reads either its own file or the shared file, a `cluster.toml` that all hosts use. It
+//! extracts its own settings, applies overrides from the environment, and only then validates the
+//! options. Line numbers are lost by then, so this module finds the line by searching the file for
+//! the option's name.
 
 use anyhow::anyhow;
 use std::path::Path;
 
-/// Node options that are valid only in the shared file. They are converted to `[[target]]` (disk)
-/// sections before validation, so serde's list of known fields omits them.
+/// Disk options of a node that are valid only in the shared file. Serde's list of known fields
+/// omits them, because they are converted to `[[target]]` sections before validation.
 const SHARED_FILE_DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
 /// Minimum Jaro-Winkler similarity for a name to be suggested.
 const SIMILARITY_MIN: f64 = 0.8;
@@ -66,8 +66,9 @@ fn add_hints_to_message(message: &str, file_text: &str) -> String {
     }
 }
 
-/// Returns a message prefix such as `line 7: ` or `line 7 or 9: `, listing the lines of `file_text` that
-/// set the option `option_name`. Returns an empty string if there are no such lines, or more than three.
+/// Returns a message prefix such as `line 7: ` or `line 7 or 9: `, which lists the lines of
+/// `file_text` that set `option_name`. Returns an empty string if there are no such lines, or more
+/// than three.
 fn line_number_prefix(option_name: &str, file_text: &str) -> String {
     let sets_option = |line: &str| {
         let line_without_comment = line.split('#').next().unwrap_or_default().trim();

@@ -15,8 +15,8 @@ pub struct KmsFile {
     pub kms: Vec<KmsSection>,
 }
 
-/// One key management service. It is either the transit engine of Vault or OpenBao, or an endpoint
-/// compatible with AWS KMS.
+/// One key management service: either the transit secrets engine of Vault or OpenBao, or an
+/// endpoint compatible with AWS KMS.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsSection {
@@ -63,8 +63,8 @@ pub struct KmsSection {
 }
 
 impl KmsSection {
-    /// Builds the service configuration. Fails unless the section sets the `vault` options or the
-    /// `aws` options, but not both.
+    /// Builds the service configuration. Fails unless the section configures exactly one of `vault`
+    /// and `aws`.
     pub fn to_service_config(&self) -> Result<ServiceConfig> {
         let (url, api_config) = match self.clone() {
             Self {

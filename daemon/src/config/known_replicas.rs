@@ -1,10 +1,10 @@
 //! Caches the last known addresses of the metadata replicas in a file next to the configuration
 //! file.
 //!
-//! The configured addresses are only a starting point for discovery: a replacement replica may have
-//! an address that is in no configuration file. Once all configured replicas have been replaced, a
-//! starting process can find the new ones only through this cache. All processes and commands on a
-//! host share the cache.
+//! The configured addresses are only a starting point for discovery, because a replacement replica
+//! may have an address that is in no configuration file. Once all configured replicas have been
+//! replaced, a process that starts up can find the new ones only through this cache. All processes
+//! and commands on a host share the cache.
 
 use super::ClusterSection;
 use crate::files::write_private_text_concurrently;

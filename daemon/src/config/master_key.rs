@@ -38,8 +38,8 @@ pub fn load_master_keys(key_file: Option<&Path>) -> Result<MasterKeys> {
     }
 }
 
-/// The encryption key settings in a gateway's configuration file. The files of nodes and metadata
-/// replicas parse as empty settings.
+/// The encryption key settings in a gateway's configuration file. Parsing the file of a node or
+/// metadata replica yields empty settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct GatewayKeySettings {
@@ -51,9 +51,9 @@ impl ProcessFile for GatewayKeySettings {
     const ROLE: &'static str = "gateway";
 }
 
-/// Reads the encryption key settings from `config_path`, which is either one process's
-/// configuration file or the `cluster.toml` that all hosts share. In the shared file, this host's
-/// gateway section is used.
+/// Reads the encryption key settings from `config_path`. The path names either one process's
+/// configuration file or the shared file, the `cluster.toml` that all hosts use. From the shared
+/// file, reads the settings of this host's gateway.
 pub fn read_gateway_key_settings(config_path: &Path) -> Result<GatewayKeySettings> {
     let table = read_table(config_path)?;
     if SharedConfig::is_shared_file(&table)

@@ -38,9 +38,9 @@ fn usable_memory_bytes() -> u64 {
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// Returns the lowest memory limit of this process's cgroups and their ancestors, for cgroup v1 and
-/// v2. `proc_cgroup_text` is the text of `/proc/self/cgroup`. Missing limit files are skipped,
-/// because a container may see only the root of the hierarchy.
+/// Returns the lowest memory limit of this process's cgroups and their ancestors. Supports cgroup
+/// v1 and v2. `proc_cgroup_text` is the text of `/proc/self/cgroup`. Missing limit files are
+/// skipped, because a container may see only the root of the hierarchy.
 fn cgroup_memory_limit(cgroup_mount_dir: &Path, proc_cgroup_text: &str) -> Option<u64> {
     let mut limit_files = Vec::new();
     for line in proc_cgroup_text.lines() {

@@ -1,5 +1,5 @@
-//! TOML configuration files. Each process has one. A single-machine cluster also has a plan, which
-//! lists its processes and their settings.
+//! TOML configuration files. Each process has one. A single-machine cluster also has a plan file,
+//! which lists the cluster's processes and their settings.
 //!
 //! Every process option is documented in docs/operations/configuration.md. Unknown options are
 //! errors.
@@ -61,16 +61,18 @@ pub struct ClusterSection {
     pub key_file: PathBuf,
     /// Addresses of the metadata replicas.
     pub metadata: Vec<HostPort>,
-    /// Multiplier for all timeouts, heartbeat intervals, and delays before hedged requests. Set it
-    /// above 1 on slow machines. It must be the same across the cluster.
+    /// Multiplier for all timeouts, heartbeat intervals and hedging delays. Set it above 1 on slow
+    /// machines. It must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
-    /// Highest feature level that the process advertises; defaults to the newest that it supports.
-    /// The cluster's feature level determines which formats and features it uses. Set this option
-    /// to keep the cluster from moving to a higher level during an upgrade.
+    /// Highest feature level that the process advertises. Defaults to the newest level that the
+    /// process supports.
+    ///
+    /// The feature level determines which formats and features the cluster uses. Set this option to
+    /// keep the cluster from moving to a higher level during an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
-    /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.
+    /// Whether to encrypt TCP connections within the cluster: `auto`, `always` or `never`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wire_encryption: WireEncryption,
     /// Traffic class (DSCP and ECN) of RDMA packets.
@@ -83,8 +85,8 @@ pub struct ClusterSection {
         deserialize_with = "deserialize_service_level"
     )]
     pub rdma_service_level: Option<u8>,
-    /// Microseconds for which `shm` and `verbs` connections busy-poll before they sleep; 0 by
-    /// default. Intended for processes with dedicated cores.
+    /// How long shared-memory (`shm`) and RDMA (`verbs`) connections busy-poll before they sleep,
+    /// in microseconds. Defaults to 0. Intended for processes with dedicated cores.
     #[serde(default, skip_serializing_if = "is_default")]
     pub busy_poll_us: u16,
 }
@@ -157,7 +159,7 @@ pub struct CommonConfig {
     pub cluster: ClusterSection,
 }
 
-/// The contents of a `credentials` file.
+/// The S3 access key and secret key stored in a `credentials` file.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {

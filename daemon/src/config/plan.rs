@@ -15,7 +15,8 @@ pub struct Plan {
     pub cluster: String,
     /// The S3 region that clients must use in SigV4 signatures.
     pub region: String,
-    /// The highest node id. The cluster's nodes are 1 to `nodes`, except those in `removed`.
+    /// The highest node id. The cluster's nodes have the ids 1 to `nodes`, except those in
+    /// `removed`.
     pub nodes: u32,
     /// Ids of removed nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

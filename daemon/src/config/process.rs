@@ -23,13 +23,16 @@ pub struct NodeFile {
     /// The node's rack, which is its failure domain.
     #[serde(default = "defaults::rack")]
     pub rack: String,
-    /// Transport for shard data: `auto`, `verbs`, `shm` or `tcp`. Only the entries of `listen` that
-    /// suit this transport are used.
+    /// Transport for shard data: `auto`, `verbs` (RDMA), `shm` (shared memory) or `tcp`. Entries of
+    /// `listen` that this transport cannot use are ignored.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Endpoints to listen on. Each is an address with a port (for `verbs` and `tcp`), an absolute
-    /// socket path (for `shm`), or an endpoint with a transport prefix, such as
-    /// `tcp:10.0.0.4:9201`. `auto:PORT` expands to the addresses of all active RDMA ports.
+    /// Endpoints to listen on. Each is one of:
+    ///
+    /// - an address with a port, for `verbs` and `tcp`;
+    /// - an absolute socket path, for `shm`;
+    /// - an endpoint with a transport prefix, such as `tcp:10.0.0.4:9201`;
+    /// - `auto:PORT`, which expands to the addresses of all active RDMA ports.
     pub listen: Vec<String>,
     /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
@@ -37,8 +40,8 @@ pub struct NodeFile {
     /// Size of the RDMA-registered buffer pool for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
-    /// Listen addresses for direct reads, in which an SDK client receives data from this node
-    /// instead of through a gateway. Same syntax as `listen`; disabled by default.
+    /// Listen addresses for direct reads, in the same syntax as `listen`. In a direct read, an SDK
+    /// client receives data from this node instead of through a gateway. Disabled by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_listen: Vec<String>,
     /// RDMA-registered memory for direct reads through `client_listen`, in addition to `staging`.
@@ -65,8 +68,8 @@ pub struct NodeFile {
     /// Limit on compaction per disk, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::compact_bandwidth")]
     pub compact_bandwidth: ByteSize,
-    /// Length of a scrub cycle, in hours. Each cycle checks every shard once. With 0, only `tenfour
-    /// admin scrub` starts a scrub.
+    /// Length of a scrub cycle, in hours. Each cycle checks every shard once. If 0, scrubs run only
+    /// when started with `tenfour admin scrub`.
     #[serde(default = "defaults::scrub_cycle")]
     pub scrub_cycle_hours: u64,
     /// Limit on scrub reads per disk, in bytes per second; 0 for unlimited.
@@ -83,7 +86,7 @@ pub struct NodeFile {
     /// variable, and is reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
-    /// `text` or `json`. Reloaded on SIGHUP.
+    /// Log format: `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
 }
@@ -110,7 +113,7 @@ pub struct DiskSection {
     /// gets an unused id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_id: bool,
-    /// The data directory, on a dedicated file system in production.
+    /// The disk's data directory. In production, it should have a file system of its own.
     #[serde(rename = "folder")]
     pub dir: PathBuf,
     /// Maximum space to use; by default, the size of the file system.
@@ -188,8 +191,8 @@ pub struct MetaFile {
     /// configuration, is not counted.
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. Once
-    /// the cluster exists, the option cannot create a second one.
+    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. It
+    /// has no effect once the cluster exists.
     #[serde(default)]
     pub bootstrap: bool,
     /// Whether the replica rejoins automatically under a new id if its data is lost or damaged.
@@ -209,12 +212,12 @@ pub struct MetaFile {
     /// elsewhere; 0 for never.
     #[serde(default = "defaults::out_after")]
     pub node_out_after_ms: u64,
-    /// Milliseconds without a heartbeat after which a gateway is marked out; 0 for never. Until
-    /// then, garbage collection keeps deleted data that the gateway could still be reading.
+    /// Milliseconds without a heartbeat after which a gateway is marked out; 0 for never. Until a
+    /// gateway is marked out, garbage collection keeps deleted data that it could still be reading.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
-    /// Maximum size of the archive of Raft log entries; 0 disables the archive. Lagging replicas
-    /// catch up from it. It is kept smaller if free disk space is low.
+    /// Maximum size of the archive of old Raft log entries, from which lagging replicas catch up.
+    /// The archive stays smaller if free disk space is low. Set this to 0 to disable the archive.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
     /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
@@ -226,7 +229,7 @@ pub struct MetaFile {
     /// variable, and is reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
-    /// `text` or `json`. Reloaded on SIGHUP.
+    /// Log format: `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
 }
@@ -260,14 +263,14 @@ pub struct GatewayFile {
     #[serde(default = "defaults::token_memory")]
     pub rdma_token_memory: ByteSize,
     /// Address of the RDMA device that transfers the bodies of HTTP requests with
-    /// `x-amz-rdma-token`. Defaults to the first RDMA device address in `rdma_listen` or, if there
-    /// is none, to the host's first RDMA device.
+    /// `x-amz-rdma-token`. Defaults to the first entry of `rdma_listen` that belongs to an RDMA
+    /// device. If there is none, the host's first RDMA device is used.
     pub rdma_address: Option<String>,
     /// Access key of the Dynamically Connected (DC) transport, for clients that use NVIDIA's
     /// cuObject library. Must match the clients' `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
-    /// `auto`, `always` or `never`: whether to encrypt client connections to `rdma_listen` that use
-    /// the `tcp` transport.
+    /// Whether to encrypt `tcp` connections from clients to `rdma_listen`: `auto`, `always` or
+    /// `never`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_encryption: WireEncryption,
     /// Let RDMA clients on other hosts verify transferred data with a CRC instead of BLAKE3. A CRC
@@ -281,8 +284,8 @@ pub struct GatewayFile {
     /// once per handle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned_per_user: Option<ByteSize>,
-    /// Memory for copies of open objects. Clients read these copies without sending requests
-    /// (one-sided reads); 0 disables such reads.
+    /// Memory for copies of open objects, which clients read with one-sided RDMA reads instead of
+    /// requests. Set this to 0 to disable one-sided reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
     /// Minimum size of a direct read. In a direct read, nodes that have `client_listen` send the
@@ -300,7 +303,7 @@ pub struct GatewayFile {
     pub region: String,
     /// Base domain for virtual-hosted-style requests. Without it, only path-style requests work.
     pub domain: Option<String>,
-    /// `auto`, `verbs`, `shm` or `tcp`: the transport for shards between the gateway and nodes.
+    /// Transport for shards between the gateway and the nodes: `auto`, `verbs`, `shm` or `tcp`.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
     /// Size of the RDMA-registered buffer pool for stripes that are being read or written.
@@ -324,8 +327,8 @@ pub struct GatewayFile {
     /// Milliseconds after which the gateway stops sending requests to an unresponsive node.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// Path of a Unix socket that serves the gateway's internal statistics counters; disabled by
-    /// default. Only the user that owns the socket can read them.
+    /// Path of a Unix socket that serves the gateway's internal metrics; disabled by default. Only
+    /// the user who owns the socket can read them.
     pub counters: Option<PathBuf>,
     /// Address of the unauthenticated Prometheus endpoint, `/metrics`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -337,7 +340,7 @@ pub struct GatewayFile {
     /// variable, and is reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_level: Option<String>,
-    /// `text` or `json`. Reloaded on SIGHUP.
+    /// Log format: `text` or `json`. Reloaded on SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_format: Option<LogFormat>,
     /// Export of request traces; disabled by default.
@@ -361,7 +364,7 @@ pub struct GatewayFile {
     /// only in tests, or behind a TLS-terminating proxy.
     #[serde(default)]
     pub sse_c_without_tls: bool,
-    /// `off`, `presigned` or `on`: which requests may use Signature Version 2.
+    /// Which requests may be signed with SigV2: `off`, `presigned` or `on`.
     #[serde(default = "defaults::sigv2")]
     pub sigv2: String,
     /// TLS certificate and key. Without them, S3 is served over plain HTTP.
@@ -378,8 +381,8 @@ pub struct GatewayFile {
     /// Trusted load balancers in front of the gateway; none by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxies: Option<ProxiesSection>,
-    /// File with the master keys, one per line as 64 hexadecimal digits. They wrap the cluster's
-    /// encryption keys. If unset, the master keys come from the systemd credential
+    /// File with the master keys, which wrap the cluster's encryption keys. Each line holds one
+    /// key, as 64 hexadecimal digits. If unset, the master keys come from the systemd credential
     /// `tenfour-master-key` or from `TENFOUR_MASTER_KEY`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key_file: Option<PathBuf>,
@@ -389,7 +392,7 @@ pub struct GatewayFile {
     /// Targets for bucket notifications.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<EventsSection>,
-    /// Key services for SSE-KMS; none by default.
+    /// External key management services for SSE-KMS; none by default.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kms: Vec<KmsSection>,
     /// The audit log; disabled by default.

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use tenfour_admin::console::{OAuthClient, SignInConfig};
 use tenfour_outbound::events::SecretToken;
 
-/// One OpenID Connect identity provider. It must also be registered in IAM, and the role `role_arn`
-/// must trust it.
+/// One OpenID Connect identity provider. It must also be registered in IAM, and the trust policy of
+/// `role_arn` must allow it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SignInSection {

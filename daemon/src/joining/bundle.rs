@@ -16,7 +16,7 @@ use toml::{Table, Value};
 use zeroize::Zeroize;
 
 /// Options that apply to one replica only. They are omitted when a shared configuration file is
-/// generated from a replica's per-process file.
+/// generated from that replica's own configuration file.
 const PER_REPLICA_OPTIONS: [&str; 7] = [
     "id",
     "listen",
@@ -49,8 +49,8 @@ pub struct JoinBundle {
     pub config_dir: PathBuf,
     /// Contents of the cluster key file.
     pub cluster_key: String,
-    /// Contents of the master key file, if the machine is to run a gateway and the replica's host
-    /// has the file.
+    /// Contents of the master key file. Present only if the joining machine will run a gateway and
+    /// the replica's host has that file.
     pub master_key: Option<String>,
 }
 
@@ -120,8 +120,8 @@ fn build_bundle(
     Ok(serde_json::to_vec(&bundle)?)
 }
 
-/// Generates a shared configuration file with no `[[host]]` sections, for a cluster that uses
-/// per-process files. Each joining machine adds its own section.
+/// Generates a shared configuration file for a cluster in which each process has its own file. The
+/// result has no `[[host]]` sections. Each joining machine adds its own.
 fn generate_shared_config(replica_config: &MetaFile) -> Result<String> {
     let mut meta_options = Table::try_from(replica_config)?;
     let mut cluster = meta_options

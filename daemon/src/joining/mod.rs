@@ -1,12 +1,12 @@
-//! Joins machines to a running cluster: join tokens, host records, and the bundle of configuration
-//! and keys that a metadata replica sends to a joining machine.
+//! Joins machines to a running cluster. Covers join tokens, host records, and the bundle of
+//! configuration and keys that a metadata replica sends to a joining machine.
 //!
-//! Tokens and host records are stored as documents, which are named texts that the metadata service
-//! does not interpret. They live beside the IAM documents in group 0, the Raft group that holds the
-//! cluster configuration.
+//! A host record is the text of a host's `[[host]]` section in `cluster.toml`. A joining host reads
+//! these records to learn about all hosts that joined earlier.
 //!
-//! A host record is the text of the host's `[[host]]` section in `cluster.toml`. A joining host
-//! reads these records to learn about all hosts that joined earlier.
+//! Tokens and host records are stored as documents. A document is a named text that the metadata
+//! service stores without interpreting it. Documents, including those of IAM, live in the Raft
+//! group that holds the cluster configuration (group 0).
 
 mod bundle;
 pub mod tokens;
@@ -44,7 +44,7 @@ pub fn host_sections(config: &Config) -> BTreeMap<u32, String> {
         .collect()
 }
 
-/// Returns the update that stores a host's section.
+/// Returns the document update that stores a host's `[[host]]` section.
 pub fn host_document_update(host_id: u32, section_text: &str) -> (String, Option<String>) {
     (
         format!("{HOST_PREFIX}{host_id}"),

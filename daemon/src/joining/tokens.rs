@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::Config;
 use tenfour_report::units::format_age_since;
 
-/// A token record's document name is this prefix followed by the token id in hex.
+/// Each record is stored in the metadata service as a named document. The name is this prefix
+/// followed by the token id in hex.
 const TOKEN_PREFIX: &str = "join-token/";
 
 /// The roles that a host can run.
@@ -38,7 +39,8 @@ pub fn list_records(config: &Config) -> BTreeMap<u64, TokenRecord> {
         .collect()
 }
 
-/// Returns the update that stores a token's record, or deletes the record if `token` is `None`.
+/// Returns the document update that stores a token's record, or that deletes the record if `token`
+/// is `None`.
 pub fn document_update(
     token_id: u64,
     token: Option<&TokenRecord>,

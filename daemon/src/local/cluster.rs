@@ -23,8 +23,8 @@ use tenfour_report::shapes::ShapesInUse;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// How long the restart of an existing cluster waits for a node before it tries to continue without
-/// that node.
+/// When an existing cluster restarts, how long to wait for a node before trying to continue without
+/// it.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the plan is polled for added or removed nodes.
@@ -42,9 +42,9 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the cluster in `cluster_dir`, creating it if needed, and waits until the gateways serve S3.
-    /// For a new cluster, all nodes must start. An existing cluster tolerates nodes that fail to
-    /// start, as long as every object is readable.
+    /// Starts the cluster in `cluster_dir`, creating it if needed, and waits until the gateways
+    /// serve S3. In a new cluster, every node must start. An existing cluster can run without some
+    /// nodes, as long as every object is readable.
     pub async fn start(
         cluster_dir: &Path,
         options: LocalClusterOptions,
@@ -52,8 +52,8 @@ impl LocalCluster {
     ) -> Result<Self> {
         let mut layout = ClusterLayout::open_or_create(cluster_dir, options)?;
         ensure_no_unfinished_restore(&layout.cluster_dir, layout.replica_names().len())?;
-        // `--level` caps the feature level of the child processes only. Their configuration files
-        // are already written, so lift the cap for this process.
+        // The configuration files are now written, so the child processes have the feature level
+        // cap from `--level`. The cap is not meant for this process, so lift it.
         Level::NEWEST.set_process_max();
         ensure_metadata_not_lost(
             &layout.cluster_dir,
@@ -226,8 +226,8 @@ impl LocalCluster {
     }
 }
 
-/// Removes from the plan any nodes that were removed with `tenfour admin node remove --config`.
-/// That command does not know the cluster's directory, so it cannot update the plan itself.
+/// Updates the plan for nodes that were removed with `tenfour admin node remove --config`. That
+/// command does not know the cluster's directory, so it cannot update the plan itself.
 async fn apply_node_removals(layout: &mut ClusterLayout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for raw_node_id in layout.plan.node_ids() {
@@ -255,9 +255,9 @@ fn spawn_process(
         ]
         .map(str::to_owned)
         .to_vec(),
-        // Before a restart, the supervisor recreates a missing configuration file from the copy
-        // that it saved at the first start. Skip this for meta-1. Its copy may still have
-        // `bootstrap` set, so it could bootstrap the cluster a second time.
+        // Before restarting a process, the supervisor recreates a missing configuration file from a
+        // copy saved at the first start. Skip this for the replica `meta-1`. Its saved copy may
+        // still have `bootstrap` set, so it could bootstrap the cluster a second time.
         config_file_to_restore: (name != "meta-1").then_some(config_path),
         log_path: layout.log_file(&name),
         restart_on_exit,
@@ -272,9 +272,9 @@ async fn wait_until_all_ready(processes: &[SupervisedProcess]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the nodes to become ready. An existing cluster may start without nodes that are late
-/// or have failed, provided that every placement group is readable without them. Such nodes are
-/// logged, and the supervisor keeps restarting them.
+/// Waits for the nodes to become ready. An existing cluster may start without nodes that are slow
+/// to start or have failed, provided that every placement group is readable without them. Such
+/// nodes are logged, and the supervisor keeps restarting them.
 async fn wait_for_enough_nodes(
     nodes: &[SupervisedProcess],
     node_ids: &[u32],

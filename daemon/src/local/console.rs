@@ -50,10 +50,10 @@ impl PortReservation {
 }
 
 impl ConsoleListen {
-    /// Returns the console's address, with a `PortReservation` if the port was chosen
-    /// automatically. Returns `None` if the console is disabled or no port is free. An automatic
-    /// choice avoids the ports in `reserved_addresses`, on which the cluster's other services
-    /// listen.
+    /// Returns the console's address, or `None` if the console is disabled or no port is free.
+    ///
+    /// An automatically chosen address comes with a `PortReservation`. It avoids the ports in
+    /// `reserved_addresses`, on which the cluster's other services listen.
     pub fn choose_address(
         self,
         reserved_addresses: &[SocketAddr],

@@ -21,8 +21,8 @@ pub struct FabricArguments {
     /// [default: 127.0.0.1].
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_or_resolve_ip)]
     pub metadata_addresses: Vec<IpAddr>,
-    /// Multiply all timeouts, heartbeat intervals and delays before hedged requests by this factor.
-    /// For slow machines.
+    /// Multiply all timeouts, heartbeat intervals and hedging delays by this factor. Use it on slow
+    /// machines.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
     /// Encryption of TCP connections: auto, always or never. On a single machine, auto does not

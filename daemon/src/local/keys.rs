@@ -35,12 +35,13 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `cluster_dir`. The first of these that applies is used:
+/// Returns the master key file for the cluster in `cluster_dir`. Uses the first of these that
+/// applies:
 ///
 /// 1. `explicit_file`.
 /// 2. The file used at the last start.
 /// 3. An existing `master.key` in `cluster_dir`.
-/// 4. No file (`None`), if environment variables supply the master keys.
+/// 4. No file (`None`), if the environment supplies the master keys.
 /// 5. A new `master.key` in `cluster_dir`, with a random key.
 pub fn ensure_master_key_file(
     cluster_dir: &Path,
@@ -104,9 +105,11 @@ pub fn read_last_key_settings(cluster_dir: &Path) -> Result<GatewayKeySettings> 
     Ok(key_settings)
 }
 
-/// Canonicalizes the directory part of `file` if that directory is inside `cluster_dir`, even through `..`
-/// or a symlink. `read_last_key_settings` can then recognize the path by its prefix. Returns other
-/// paths unchanged.
+/// If the directory of `file` resolves to a location inside `cluster_dir`, returns `file` with that
+/// directory canonicalized. Otherwise returns `file` unchanged.
+///
+/// This lets `read_last_key_settings` recognize a path inside `cluster_dir` by its prefix, even if
+/// it was given with `..` or through a symlink.
 fn canonicalize_if_inside_dir(cluster_dir: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()

@@ -1,6 +1,6 @@
 //! Safety checks for lost metadata. One check prevents bootstrapping an empty cluster while nodes
-//! still hold shards. The other prevents rebuilding the metadata from one surviving replica while a
-//! majority of replicas is intact.
+//! still hold shards. The other prevents restoring the metadata from a single replica while a
+//! majority of the replicas still have their data.
 
 use anyhow::{Result, bail};
 use std::path::Path;
@@ -23,7 +23,8 @@ pub fn initialized_node_count(cluster_dir: &Path, node_names: &[String]) -> usiz
 }
 
 /// Fails if every replica's metadata is missing while some nodes still have initialized disks.
-/// Bootstrapping again would create a cluster that knows none of their shards. Does blocking I/O.
+/// Bootstrapping again would create a cluster that has no record of the shards on those disks. Does
+/// blocking I/O.
 pub fn ensure_metadata_not_lost(
     cluster_dir: &Path,
     replica_names: &[String],

@@ -2,8 +2,8 @@
 //! and stops them gracefully.
 //!
 //! A child signals readiness by printing `READY_LINE` on its standard output. It exits when its
-//! standard input closes. The supervisor holds the other end of the standard input pipe, so the
-//! children exit whenever the supervisor does, for whatever reason.
+//! standard input closes. The supervisor holds the write end of that pipe, so the children exit
+//! even if the supervisor crashes.
 
 use crate::files::{PathContext, free_bytes, write_private_text};
 use crate::process::READY_LINE;
@@ -29,9 +29,10 @@ const LOG_TAIL_BYTES: u64 = 4096;
 const RESTART_BACKOFF_MIN_MAX: (Duration, Duration) =
     (Duration::from_millis(500), Duration::from_secs(10));
 
-/// Environment variable that names a wrapper program through which each process is started. The
-/// wrapper's arguments are the process's name followed by the command line to execute. The test
-/// harness uses a wrapper to enter network namespaces and to mount size-limited test disks.
+/// Environment variable that names a launcher, a wrapper program through which each process is
+/// started. The launcher's arguments are the process's name followed by the command line to
+/// execute. The test harness uses a launcher to enter network namespaces and to mount size-limited
+/// test disks.
 const LAUNCHER_ENV_VAR: &str = "TENFOUR_LAUNCHER";
 
 /// Describes a process to supervise.
@@ -233,7 +234,8 @@ impl Supervisor {
         }
     }
 
-    /// Spawns the child. Also returns the log file offset at which this run's output begins.
+    /// Spawns the child, after recreating its configuration file if that is missing. Also returns
+    /// the log file offset at which this run's output begins.
     fn spawn_child(&self) -> Result<(Child, u64)> {
         if let Some((path, text)) = self
             .saved_config_file
@@ -335,12 +337,12 @@ impl Supervisor {
     }
 }
 
-/// Returns the environment variable that disables transparent huge pages in the allocator. With
-/// huge pages, each thread takes at least 2 MiB. For 14 nodes and 3 replicas, that would be most of
-/// an idle cluster's memory.
+/// Returns the name and value of the environment variable that disables transparent huge pages in
+/// the allocator. With huge pages, each thread takes at least 2 MiB. For 14 nodes and 3 replicas,
+/// that would be most of an idle cluster's memory.
 ///
-/// Returns `None` for gateways, which keep huge pages for throughput, and if the variable is
-/// already set.
+/// Returns `None` if the variable is already set. Also returns `None` for gateways, which keep huge
+/// pages for throughput.
 fn disable_huge_pages_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
     const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
     let is_gateway = arguments.first().is_some_and(|role| role == "gateway");

@@ -1,6 +1,8 @@
 //! Builds the metrics page for one scrape. Metric names follow Prometheus conventions: they use
-//! base units, and counters end in `_total`. In metric names and labels, "target" means a disk,
-//! except in the metrics for bucket notifications.
+//! base units, and counters end in `_total`.
+//!
+//! In metric names and labels, "target" means a disk. The exception is the event metrics, where it
+//! means a destination for bucket notifications.
 
 use crate::report::counters::Counters;
 use prometheus_client::encoding::text::encode;
@@ -138,8 +140,7 @@ impl MetricsPage {
         );
     }
 
-    /// Adds metrics on the undelivered events of each notification target, which is a destination
-    /// for bucket notifications.
+    /// Adds metrics on the undelivered events of each notification target.
     fn add_event_backlogs(&mut self, backlogs: &BTreeMap<String, EventBacklog>) {
         let collect_samples = |read_field: fn(&EventBacklog) -> f64| {
             backlogs.iter().map(move |(target_name, backlog)| {
@@ -277,7 +278,7 @@ impl MetricsPage {
     }
 
     /// Adds one gauge for each metadata Raft group on each replica. The gauge shows how long the
-    /// group's full memtables have been waiting to be flushed.
+    /// group's full LSM memtables have been waiting to be flushed.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let samples = waits.iter().map(|wait| {
             let labels = vec![

@@ -67,8 +67,9 @@ fn check_caught_up(
         let is_member = voters.contains(&own_replica_id) || learners.contains(&own_replica_id);
         // Every replica must be a member of group 0, but need not be a member of the other groups.
         //
-        // If a voter of this group does not respond, it may be this replica's old id, from before a
-        // data loss. This replica is then not ready until it has replaced that voter.
+        // A replica gets a new id after it loses its data. A voter that does not respond may
+        // therefore be this replica's old id. In that case, this replica is not ready until it has
+        // become a voter itself.
         if !voters.contains(&own_replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {
@@ -112,9 +113,9 @@ mod tests {
         ([127, 0, 0, 1], replica_id as u16).into()
     }
 
-    /// Builds the status of two groups, 0 and 1. `applied_indexes` holds a (replica id, applied log
-    /// index) pair for each responding replica. Replica 1 leads both groups. The voters are 1 to 3
-    /// in group 0, and `group_1_voters` in group 1.
+    /// Builds the status of groups 0 and 1, both led by replica 1. The voters of group 0 are
+    /// replicas 1 to 3. `applied_indexes` holds a (replica id, applied log index) pair for each
+    /// responding replica.
     fn mock_status(applied_indexes: &[(u64, u64)], group_1_voters: &[u64]) -> MetadataStatus {
         let replica_status = |&(replica_id, applied_index): &(u64, u64)| {
             let group_status = |group_id, voters: &[u64]| GroupStatus {

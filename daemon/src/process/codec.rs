@@ -23,7 +23,7 @@ pub fn check_codec_available(codec_name: &str) -> Result<()> {
     }
 }
 
-/// Opens the named codec. With `auto`, the GPU is not used until [`Encoder::calibrate`] has
+/// Opens the named codec. With `auto`, the GPU is not used until [`ErasureEncoder::calibrate`] has
 /// benchmarked it.
 pub fn open_encoder(codec_name: &str) -> Result<ErasureEncoder> {
     let best_cpu_codec = tenfour_erasure::best_codec;

@@ -1,5 +1,5 @@
-//! Exposes a gateway's counters on Unix sockets, and logs them periodically. Each client receives a
-//! full snapshot as JSON, and is then disconnected.
+//! Exposes a gateway's counters on Unix sockets, and logs them periodically. Each client of a
+//! socket receives a full snapshot as JSON, and is then disconnected.
 //!
 //! The sockets are read-only, and accessible only to their owner.
 

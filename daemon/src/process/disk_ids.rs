@@ -1,9 +1,10 @@
 //! Assigns ids to disks that have no fixed id in the node's configuration.
 //!
 //! A disk's superblock records its id, so an id has to be chosen only for a directory without a
-//! superblock. Such a directory could be the unmounted mount point of a disk that is registered in
-//! the cluster map. It is therefore given that disk's id. It gets a new id only if none of the
-//! node's registered disks is missing, or if the missing ones are marked lost.
+//! superblock. Such a directory could be the mount point of a disk that is registered in the
+//! cluster map but not mounted. So if one of the node's registered disks is missing, the directory
+//! gets that disk's id. It gets a new id only if no registered disk is missing, or if the missing
+//! ones are marked lost.
 
 use crate::config::DiskSection;
 use anyhow::{Context, Result};
@@ -45,8 +46,8 @@ pub(super) fn assign_ids(
     for (section, contents) in dirs {
         let id = match contents {
             _ if !section.has_automatic_id() => Some(DiskId(section.id)),
-            // If an earlier directory has the same disk id, this one is a copy of that disk, or the
-            // same disk mounted twice. It does not get the id.
+            // If an earlier directory already has this disk id, then this directory holds a copy of
+            // that disk, or the same disk mounted twice. It does not get the id.
             DirContents::Disk(id) if !taken_ids.contains(id) => Some(*id),
             _ => None,
         };

@@ -1,9 +1,9 @@
 //! Determines which disk each of a node's configured directories holds. Each directory has a
 //! `[[target]]` section in the configuration.
 //!
-//! The metadata service decides whether a disk is new. An empty directory is never initialized with
-//! a disk id that the service already knows, because that disk's contents were lost. With the
-//! `replace_lost` option, the directory becomes a new disk that replaces the lost one. The service
+//! If the metadata service already knows a directory's disk id but the directory is empty, the
+//! disk's contents were lost. The directory is never initialized with that id again. With the
+//! `replace_lost` option, it becomes a new disk that replaces the lost one. The metadata service
 //! assigns the new id, which is then recorded in the directory's superblock.
 //!
 //! A directory with a damaged superblock is treated like an empty one, after its remaining files
@@ -40,7 +40,7 @@ pub struct ConfiguredDisk<'a> {
 
 impl ConfiguredDisk<'_> {
     /// Returns the configuration with which the node opens this disk. The node may initialize the
-    /// disk only if its id is not in the cluster map, which means that it was never in use.
+    /// disk only if the disk was never in use, that is, if its id is not in the cluster map.
     pub fn to_disk_config(&self, map: &ClusterMap) -> DiskConfig {
         DiskConfig {
             id: self.id,
@@ -138,8 +138,9 @@ fn inspect_dir(section: &DiskSection, cluster_id: ClusterId, node_id: NodeId) ->
 /// Returns the capacity of the disk `id`. Without a configured capacity, this is normally the size
 /// of the directory's file system.
 ///
-/// However, a known disk without a superblock may be unmounted, and the size would then be that of
-/// another file system. The capacity recorded in the cluster map is used instead.
+/// If the disk is in the cluster map but its directory has no superblock, the disk may be
+/// unmounted. The directory would then be on another file system, so the capacity recorded in the
+/// cluster map is used instead.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
         Some(disk)
@@ -268,9 +269,9 @@ async fn resolve_disk<'a>(
     }
 }
 
-/// Whether the directory holds files of a previous disk. Ignores `lost+found` and the superblock. A
-/// new disk writes its superblock first, so a lone superblock may come from an interrupted
-/// initialization.
+/// Whether the directory holds files of a previous disk. Ignores `lost+found`. Also ignores the
+/// superblock: a new disk writes it first, so an interrupted initialization may leave only that
+/// file.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),

@@ -60,8 +60,7 @@ const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
-/// The admin API can run operator commands inside a gateway. This is the gateway state that those
-/// commands need.
+/// The gateway state that operator commands need when the admin API runs them inside the gateway.
 pub struct GatewayCommandContext {
     pub gateway: Gateway,
     pub gateway_name: String,
@@ -331,8 +330,8 @@ async fn serve_until_shutdown(
     ));
 }
 
-/// Waits for a shutdown signal, and marks the gateway as draining, which makes its readiness check
-/// fail. After SIGTERM, also waits for `drain_period`, so that load balancers can move traffic
+/// Waits for a shutdown signal, and then marks the gateway as draining, so that its readiness check
+/// fails. After SIGTERM, also waits for `drain_period`, so that load balancers can move traffic
 /// away. A second signal cuts that wait short.
 async fn wait_for_signal_and_drain(
     gateway: &Gateway,

@@ -22,8 +22,8 @@ use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
-/// File descriptors needed per metadata group. Each of these Raft groups has its own store, which
-/// keeps up to 900 files open.
+/// File descriptors needed per metadata Raft group. Each group has its own store, which keeps up to
+/// 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
 /// Returns the number of file descriptors that a replica needs. Counts the initial metadata groups,

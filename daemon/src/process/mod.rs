@@ -44,9 +44,9 @@ pub const CONNECTION_DESCRIPTORS: usize = 1024;
 /// Options common to all server processes.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ProcessArguments {
-    /// This process's configuration file, or the file shared by all hosts of the cluster (TOML; see
-    /// docs/operations/configuration.md for all options). Defaults to /etc/tenfour/meta.toml,
-    /// node.toml or gateway.toml, or else /etc/tenfour/cluster.toml.
+    /// This process's TOML configuration file, or the file shared by all hosts of the cluster.
+    /// Defaults to meta.toml, node.toml or gateway.toml in /etc/tenfour, or else
+    /// /etc/tenfour/cluster.toml. See docs/operations/configuration.md for all options.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Which host's section of a shared configuration file to use. Defaults to this machine's host

@@ -45,8 +45,8 @@ const DESCRIPTORS_PER_DISK: usize = 150;
 const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * DIRECT_READ_CONNECTIONS_MAX;
 /// How often a node that is not serving checks whether it was marked out or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that is still opening its disks after this long starts sending heartbeats. A
-/// crash-looping node never gets that far, so it is still marked down.
+/// If a node is still opening its disks after this long, it starts sending heartbeats. A
+/// crash-looping node never runs this long, so it is still marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients that
@@ -314,8 +314,9 @@ struct BackgroundTasks {
     scrub: NodeScrubbers,
 }
 
-/// Checks that the node has opened its disks, and that repair has caught up. Shards that belong on
-/// this node were written to other nodes while it was down. Repair must have fetched them back.
+/// Checks that the node has opened its disks, and that repair has caught up. While the node was
+/// down, shards that belong on it were written to other nodes. Repair has caught up once it has
+/// fetched those shards back.
 fn check_caught_up(
     node: &Node,
     repair: &RepairTask,
@@ -471,9 +472,9 @@ fn parse_listen_option(
     Ok(endpoints)
 }
 
-/// Fails if `unknown_disk_id` is set. The caller passes the id of a disk that has served this
-/// cluster but is unknown to the metadata service. Such a disk shows that the metadata was lost,
-/// and that an empty metadata service was bootstrapped in its place.
+/// Fails if `unknown_disk_id` is set. It identifies a disk that has served this cluster but is
+/// unknown to the metadata service. Such a disk shows that the metadata was lost, and that an empty
+/// metadata service was bootstrapped in its place.
 fn reject_reinitialized_metadata(unknown_disk_id: Option<DiskId>) -> Result<()> {
     let Some(disk_id) = unknown_disk_id else {
         return Ok(());
@@ -489,9 +490,9 @@ fn reject_reinitialized_metadata(unknown_disk_id: Option<DiskId>) -> Result<()> 
 /// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node
 /// keeps serving shards while the metadata service is unreachable.
 ///
-/// The node rejects requests from a gateway whose cluster map is older than its own. Gateways learn
-/// of a new map immediately, but the node adopts it only at its next heartbeat. So only a gateway
-/// that is more than one heartbeat interval behind is rejected.
+/// The node rejects requests from a gateway whose cluster map is older than its own. The node
+/// adopts a new map only at its next heartbeat, while gateways get it immediately. A gateway is
+/// therefore rejected only if it is more than one heartbeat interval behind.
 async fn heartbeat_loop(
     metadata: &Metadata,
     node_file: &NodeFile,
@@ -514,14 +515,14 @@ async fn heartbeat_loop(
         LogLimiter::default(),
     );
     loop {
-        // Wake up before the next tick if a disk is lost (poisoned), or if a disk opens late.
+        // Wake up before the next tick if a disk is marked lost (poisoned) or finishes opening.
         tokio::select! {
             _ = heartbeat_timer.tick() => {}
             Ok(()) = poisoned_disks_watch.changed() => {}
             Ok(()) = open_disks_watch.changed() => {
-                // If the query for unknown disks fails, carry on. No data is at risk, because a
-                // disk's garbage collector never trusts a metadata service that was bootstrapped
-                // after the disk came into use.
+                // If the query for unknown disks fails, carry on. Even if the metadata was
+                // reinitialized, no data is at risk. Garbage collection of a disk never trusts a
+                // metadata service that was bootstrapped after the disk came into use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, node_file) {
@@ -569,8 +570,8 @@ async fn heartbeat_loop(
         }
         node.set_cluster_map(&map);
         node.set_feature_level(metadata.level());
-        // Once ready, a node stays ready even if repair runs again later, so that such repairs do
-        // not hold up a rolling restart.
+        // Once ready, a node stays ready even if repair runs again later. Otherwise those repairs
+        // would hold up a rolling restart.
         if !readiness.is_ready() && registration.is_included_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
         }

@@ -24,7 +24,7 @@ impl fmt::Display for NodeRemovedError {
     }
 }
 
-/// Whether the node `node` was removed from the cluster.
+/// Whether the node was removed from the cluster.
 pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
     match metadata
         .cluster_query(ClusterQuery::WasRemoved { node })

@@ -66,8 +66,7 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, replica_addresses:
 }
 
 /// Makes this process's replica, at `own_address`, a voter in place of `old_replica_id`. Retries
-/// until that succeeds. Does nothing if the old replica has already left all metadata groups (the
-/// Raft groups of the metadata service).
+/// until that succeeds. Does nothing if the old replica has already left all metadata Raft groups.
 pub(super) async fn replace_voter_with_retries(
     cluster_section: ClusterSection,
     own_address: HostPort,
@@ -102,8 +101,8 @@ async fn replace_voter(
     {
         bail!("metadata group {} has no leader", group_status.group);
     }
-    // If the cluster can move groups between replicas, the old replica may be only a learner. It
-    // must be replaced in that case too.
+    // If the cluster supports moving groups between replicas, the old replica may be only a
+    // learner. It must be replaced in that case too.
     let can_move_groups = metadata.group_locations().await?.is_some();
     let has_old_replica = |group_status: &GroupStatus| {
         group_status.voters.contains(&old_replica_id)

@@ -13,8 +13,8 @@ use tenfour_placement::{ClusterMap, Disk, DiskState};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId, Scaled};
 
-/// Returns the ids of the disks that the node's configuration accounts for. These are the
-/// configured ids, and the ids of any other disks that were found in the configured directories.
+/// Returns the ids of the disks that count as configured. These are the ids in the node's
+/// configuration, and the ids of any other disks found in the configured directories.
 ///
 /// A directory with the `replace_lost` option may hold a replacement disk, whose id is recorded
 /// only in that directory. If such a directory is unreadable, it could hold any disk, so all disks

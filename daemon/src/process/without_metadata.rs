@@ -15,8 +15,8 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Delay before entering backup-only mode, and between failed attempts to enter it. Metadata
-/// replicas that start together with the node have this long to come up.
+/// Delay before entering backup-only mode, and between failed attempts to enter it. It gives
+/// metadata replicas that start together with the node time to come up.
 const BACKUP_ONLY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits for `connect_future`. If that takes longer than `BACKUP_ONLY_DELAY`, serves the metadata
@@ -63,9 +63,11 @@ pub(super) async fn serve_backups_until<T>(
     }
 }
 
-/// Starts a backup-only node on the disks that are present. The disk id in each superblock is
-/// trusted without consulting the metadata service, which is safe because this mode writes no
-/// shards. Returns `None` if there are no disks, as on a new host.
+/// Starts a backup-only node on the disks that are present. Returns `None` if there are no disks,
+/// as on a new host.
+///
+/// The disk id in each superblock is trusted without consulting the metadata service. That is safe
+/// because this mode writes no shards.
 async fn start_backup_only_node(
     node_file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],

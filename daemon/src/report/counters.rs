@@ -37,8 +37,7 @@ pub async fn read_per_gateway(socket_paths: &[PathBuf]) -> Vec<(String, Counters
     read_from_each_socket(socket_paths.to_vec()).await
 }
 
-/// Returns the name and request metrics of each gateway that responds. The paths passed in are
-/// those of the counter sockets.
+/// Returns the name and request metrics of each gateway that responds.
 pub async fn read_request_metrics<T: DeserializeOwned>(
     counter_socket_paths: &[PathBuf],
 ) -> Vec<(String, T)> {
@@ -129,7 +128,7 @@ pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<Stag
         .collect()
 }
 
-/// Adds each counter's increase between the two snapshots to that counter's entry in `total_increases`.
+/// Adds each counter's increase between the two snapshots to `total_increases`.
 pub fn add_counter_increases(
     total_increases: &mut Counters,
     old_counters: &Counters,

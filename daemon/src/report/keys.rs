@@ -28,9 +28,9 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the lines about encryption keys for `tenfour status`. The result is empty if the cluster
-/// has no keys, unless a gateway has a missing or wrong master key. `gateway_totals` holds the counters
-/// summed over all gateways.
+/// Returns the lines about encryption keys for `tenfour status`: a summary of the keys, if there
+/// are any, and warnings about gateways with a missing or wrong master key. `gateway_totals` holds
+/// the counters summed over all gateways.
 pub fn key_status_lines(config: &Config, gateway_totals: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
     let (key_count, pending_deletion_count) = (

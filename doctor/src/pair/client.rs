@@ -27,8 +27,8 @@ const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_SAMPLE_COUNT: usize = 21;
 /// Round-trip time above which a warning is reported. A local network is far faster.
 const LATENCY_WARNING_THRESHOLD: Duration = Duration::from_millis(5);
-/// Clock skew that causes a warning. Object version timestamps, Object Lock retention and lifecycle
-/// rules depend on synchronised clocks.
+/// Clock skew that causes a warning. Skew matters because object version timestamps, Object Lock
+/// retention and lifecycle rules depend on synchronised clocks.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
 /// Clock skew at which signed S3 requests are rejected, because their timestamps are too far from
 /// the gateway's clock.

@@ -25,8 +25,8 @@ const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay after a socket error, to avoid spinning if it recurs.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// Binds a socket that never fragments, and ignores the cached path MTU (`IP_PMTUDISC_PROBE` in
-/// ip(7)).
+/// Binds a UDP socket that never fragments its datagrams and ignores the cached path MTU. See
+/// `IP_PMTUDISC_PROBE` in ip(7).
 pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address).await?;
     match address {
@@ -36,8 +36,8 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Echoes the datagrams from `peer_ip` that start with `session_token`, a random value that identifies the
-/// session. Never returns. If `socket` is `None`, just waits forever.
+/// Echoes the datagrams from `peer_ip` that start with `session_token`. The token is a random value
+/// that identifies the session. Never returns. If `socket` is `None`, just waits forever.
 pub async fn echo_datagrams(
     socket: Option<&UdpSocket>,
     session_token: [u8; 16],
@@ -52,8 +52,8 @@ pub async fn echo_datagrams(
             Ok((len, source))
                 if source.ip().to_canonical() == peer_ip && buf.starts_with(&session_token) =>
             {
-                // Ignore send errors. If the datagram exceeds this host's MTU, the peer is meant to
-                // get no echo.
+                // Ignore send errors. If the datagram exceeds this host's MTU, the missing echo
+                // correctly tells the peer that the size is too large.
                 let _ = socket
                     .send_to(buf.get(..len).unwrap_or_default(), source)
                     .await;

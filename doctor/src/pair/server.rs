@@ -97,8 +97,8 @@ async fn serve_peer(
     let echo_socket = bind_no_fragment(SocketAddr::new(local_ip, local_address.port())).await;
     let echo_socket =
         echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
-    // Echo on the RoCE port only if this host has no RDMA device, since a device would consume
-    // those packets.
+    // Echo on the RoCE port only if this host has no RDMA device, since such a device would
+    // intercept the datagrams.
     let roce_socket = match devices::list_rdma_ports(host_root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(local_ip, ROCE_PORT))
             .await
@@ -145,8 +145,8 @@ pub(super) async fn open_test_ports(
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
                 _ => SocketAddr::new(local_ip, endpoint.port()),
             };
-            // Skip loopback addresses if the peer is on another host. It would connect to its own
-            // loopback interface.
+            // Skip loopback addresses if the peer is on another host, because the peer would
+            // connect to its own loopback interface.
             if is_loopback(listen_address.ip()) && !is_loopback(local_ip) {
                 continue;
             }

@@ -19,9 +19,9 @@ pub(super) const ISA_L_NAME: &str = "isa-l";
 pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
 pub(super) const MEMORY_BANDWIDTH_NAME: &str = "bound";
 
-/// Returns all baselines, starting with `reed-solomon-erasure`. There are several variants of the
-/// memory bandwidth loop. They share one name, so the benchmark merges their results and reports
-/// only the fastest.
+/// Returns all baselines, starting with `reed-solomon-erasure`. The memory bandwidth loop has
+/// several variants with the same name. The benchmark merges their results, and reports only the
+/// fastest.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference_candidate()?)];
     if let Some(path) = &options.isa_l {

@@ -16,7 +16,7 @@ use crate::kernel::{self, Kernel};
 use crate::plan::ReconstructionPlan;
 
 /// An implementation to benchmark. It computes an operation's output shards in place. The caller
-/// checks [`supports`](Candidate::supports) before timing starts.
+/// runs only operations that the candidate [`supports`](Candidate::supports).
 pub(super) trait Candidate {
     fn name(&self) -> &str;
 
@@ -75,7 +75,8 @@ pub(super) fn split_sources_and_outputs<'a>(
     (sources, outputs)
 }
 
-/// Returns the source shards and matrix rows from which the operation's output shards are computed.
+/// Plans the reconstruction of the operation's output shards. The plan lists the shards to read and
+/// their coefficients.
 pub(super) fn plan(operation: Operation) -> ReconstructionPlan {
     let output_indices = operation.output_indices();
     ReconstructionPlan::new(
@@ -157,8 +158,7 @@ impl Candidate for CodecCandidate {
 }
 
 /// Reconstructs four shards with a plain matrix product, which takes 40 GF(2^8) multiplications per
-/// byte position. This is the baseline for the codec's own method (syndrome decoding), which takes
-/// 26.
+/// byte position. It is the baseline for the codec's syndrome decoding, which takes only 26.
 struct MatrixProductCandidate {
     name: String,
     kernel: Box<dyn Kernel>,

@@ -4,7 +4,7 @@
 //! All candidates (the implementations being compared) run in one process on the same buffers. The
 //! benchmark runs several rounds, and each round times every candidate once. The reported ratio
 //! between two candidates is the median of their per-round ratios. Ratios are therefore reliable
-//! even on a busy machine. Absolute rates are reliable only on an idle machine.
+//! even on a busy machine, whereas absolute rates need an idle one.
 //!
 //! The caller prints or saves the results.
 //!
@@ -93,7 +93,7 @@ impl Operation {
     }
 }
 
-/// Whether a stripe is in the CPU cache when it is processed.
+/// The cache state: whether a stripe is in the CPU cache when it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
     /// The same stripe is processed repeatedly, so as much of it as fits stays in cache.
@@ -132,7 +132,7 @@ pub enum BenchError {
          bytes)"
     )]
     OtherBytes {
-        /// Name of the candidate.
+        /// Name of the candidate (the implementation being compared).
         kernel: String,
         /// Name of the operation.
         operation: &'static str,

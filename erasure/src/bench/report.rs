@@ -32,13 +32,13 @@ pub struct ThroughputResult {
     pub residency: Residency,
     /// Median throughput in GB/s, counting only data bytes (ten times the shard size).
     pub gb_per_s: f64,
-    /// Throughput relative to the limit that memory bandwidth sets. The limit is measured with a
-    /// loop that does the same reads and writes without arithmetic.
+    /// Ratio of this throughput to the memory bandwidth limit. The limit is measured with a loop
+    /// that does the same reads and writes without arithmetic.
     pub to_bound: Option<f64>,
-    /// Throughput relative to the `reed-solomon-erasure` crate, built with its `simd-accel`
-    /// feature.
+    /// Ratio of this throughput to that of the `reed-solomon-erasure` crate, built with its
+    /// `simd-accel` feature.
     pub to_reference: Option<f64>,
-    /// Throughput relative to the kernel that ISA-L selects for this processor.
+    /// Ratio of this throughput to that of ISA-L's fastest kernel for this processor.
     pub to_isa_l: Option<f64>,
 }
 

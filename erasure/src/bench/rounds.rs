@@ -16,8 +16,8 @@ use crate::bench::{BenchError, Operation, Options, Residency};
 
 /// Largest shard size for which a stripe fits in the benchmark's memory region.
 const BENCH_SHARD_BYTES_MAX: usize = 16 << 20;
-/// Number of bytes to encode between clock reads. The number is large, because reading the clock
-/// takes as long as encoding 20 kB.
+/// Number of bytes to encode between clock reads. It must be large, because one clock read takes as
+/// long as encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
 /// Runs the benchmark, calling `report_progress` with a description before each stage.
@@ -161,8 +161,8 @@ fn run_rounds(
     }
 }
 
-/// Merges the variants of the memory bandwidth baseline into one result per operation. Keeps the
-/// highest rate of each round.
+/// Merges the variants of the memory bandwidth baseline into one series of rates per operation.
+/// Keeps the highest rate of each round.
 fn merge_bandwidth_series(all_series: Vec<Entry>) -> Vec<Entry> {
     let mut merged_series: Vec<Entry> = Vec::new();
     for series in all_series {

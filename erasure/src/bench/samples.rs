@@ -3,7 +3,8 @@
 
 use crate::bench::Operation;
 
-/// Throughput of one candidate for one operation. Only the bytes of data shards are counted.
+/// A series of throughput samples for one candidate and one operation, with one rate in GB/s per
+/// round. Only the bytes of data shards are counted.
 pub(super) struct Entry {
     pub(super) kernel: String,
     pub(super) operation: Operation,

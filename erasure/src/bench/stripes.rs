@@ -12,7 +12,7 @@ use crate::kernel::baselines::HugePageBuffer;
 const REGION_BYTES: usize = 256 << 20;
 /// Space for a shard header before each shard's payload.
 const HEADROOM_BYTES: usize = 1024;
-/// Extra distance between adjacent shards, beyond a multiple of 4 KiB. Without it, the 14 shards
+/// Extra distance between adjacent shards, added to a multiple of 4 KiB. Without it, the 14 shards
 /// would map to the same L1 cache sets and evict each other.
 const STAGGER_BYTES: usize = 256;
 

@@ -3,9 +3,11 @@
 //! cache-sized blocks, and chooses the reconstruction algorithm. It also decides whether to use
 //! non-temporal stores, which bypass the CPU cache.
 //!
-//! Invariants: a kernel receives only slices of equal length, and that length is a positive
-//! multiple of `SHARD_ALIGN_BYTES`. Before a call returns, it orders its non-temporal stores with a
-//! memory fence.
+//! Invariants:
+//!
+//! - A kernel receives only slices of equal length, and that length is a positive multiple of
+//!   `SHARD_ALIGN_BYTES`.
+//! - A codec method that uses non-temporal stores issues a memory fence before it returns.
 
 use std::ops::Range;
 
@@ -17,16 +19,16 @@ use crate::field::PARITY_MATRIX;
 use crate::kernel::{Kernel, private_cache_bytes};
 use crate::plan::ReconstructionPlan;
 
-/// To rebuild at least this many shards, syndrome decoding ([`Kernel::syndrome`]) is faster than
-/// multiplying the source shards by a matrix.
+/// Minimum number of shards to rebuild for which syndrome decoding ([`Kernel::syndrome`]) is faster
+/// than multiplying the source shards by a matrix.
 const SYNDROME_OUTPUTS_MIN: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
-    /// A call uses non-temporal stores if its input and output together exceed this size. Its
-    /// output would not stay in the core's private cache anyway. Regular stores would then waste a
-    /// fifth of the memory bandwidth, because they read each cache line before overwriting it.
+    /// A call uses non-temporal stores if its input and output together exceed this size. Such a
+    /// call's output would not stay in the core's private cache anyway. Regular stores read each
+    /// cache line before overwriting it, which would waste a fifth of the memory bandwidth.
     ///
     /// For smaller calls, regular stores are faster.
     non_temporal_threshold_bytes: usize,

@@ -5,8 +5,8 @@
 //! processor's feature flags, not on a measurement.
 //!
 //! Invariant: all codecs produce identical output, and validate their arguments before writing any
-//! output. Only [`CodecError::BadShard`], which reports corrupt input, can occur after output has
-//! been written.
+//! output. The only error that can occur after output has been written is [`CodecError::BadShard`],
+//! which reports corrupt input.
 
 mod check;
 mod fast;
@@ -26,8 +26,8 @@ use crate::plan::ReconstructionPlan;
 
 pub(crate) use crate::codec::fast::KernelCodec;
 
-/// An encoder and decoder for the 10+4 code. Calls run on the calling thread. They do not allocate,
-/// except in the reference codec, which wraps the `reed-solomon-erasure` crate.
+/// An encoder and decoder for the 10+4 code. Its methods run on the calling thread. They do not
+/// allocate, except in the reference codec, which wraps the `reed-solomon-erasure` crate.
 pub trait Codec: Send + Sync + Debug {
     /// Returns the name that [`codec_by_name`] accepts.
     fn name(&self) -> &'static str;
@@ -51,11 +51,11 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Reconstructs missing shards. Each entry of `rebuild` is a shard index and the buffer that
-    /// receives that shard. `present` must hold at least 10 of the 14 shards.
+    /// Reconstructs missing shards. `present` must hold at least 10 of the 14 shards. Each entry of
+    /// `rebuild` is a shard index and the buffer that receives that shard. Other missing shards are
+    /// not computed.
     ///
-    /// Only the shards listed in `rebuild` are computed. All slices must have the same length, as
-    /// in [`encode`](Codec::encode).
+    /// All slices must have the same length, as in [`encode`](Codec::encode).
     fn reconstruct(
         &self,
         present: &[Option<&[u8]>; TOTAL_SHARDS],
@@ -232,8 +232,8 @@ pub enum CodecError {
 }
 
 impl CodecError {
-    /// Returns true only for [`CodecError::TooFewShards`], where a retry with more shards can
-    /// succeed.
+    /// Whether a retry can succeed. True only for [`CodecError::TooFewShards`], where the caller
+    /// can retry with more shards.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::TooFewShards { .. })

@@ -4,9 +4,9 @@
 //! The `./check` script tests this kernel under emulation. Its speed has not been measured on real
 //! hardware.
 //!
-//! Block CRCs are computed in a second pass after encoding, while the data is still in cache.
-//! Merging the two passes would not help, because both would use carry-less multiplications of the
-//! same width. LLVM's scheduling model of Neoverse V2 also predicts no gain.
+//! Block CRCs are computed in a second pass after encoding, while the data is still in cache. A
+//! single merged pass would be no faster, because it would use carry-less multiplications of the
+//! same width as the separate pass. LLVM's scheduling model of Neoverse V2 also predicts no gain.
 //!
 //! The kernel uses no non-temporal stores. AArch64's non-temporal store instruction (`stnp`) is
 //! only a hint, and has no intrinsic.

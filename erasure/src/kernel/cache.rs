@@ -1,8 +1,8 @@
 //! Detects the size of a core's private (L2) cache, and provides prefetch helpers for the
 //! Reed-Solomon kernels.
 //!
-//! Detection never fails. A default size is used if the processor or hypervisor reports nothing
-//! usable. It is also used under Miri, which has no `cpuid`.
+//! A default size is used if the processor or hypervisor reports no usable size. The default also
+//! applies under Miri, which has no `cpuid`.
 
 use super::vector::Vector;
 use std::sync::OnceLock;
@@ -21,9 +21,9 @@ pub(crate) fn private_cache_bytes() -> usize {
 
 /// Whether the kernels should use `prefetch_far_ahead` on this CPU.
 ///
-/// On Intel, that function reduces the run time by 10% if the input comes from main memory. It
-/// would increase the run time by a third for input that is already in cache, so it prefetches only
-/// for large stripes. On Zen 4, it increases the run time by up to 50%.
+/// On Intel, prefetching far ahead cuts the run time by 10% if the input comes from main memory.
+/// For cached input it would add a third, so it is used only for large stripes. On AMD Zen 4, it
+/// adds up to 50%.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static IS_INTEL: OnceLock<bool> = OnceLock::new();
     *IS_INTEL.get_or_init(is_intel)
@@ -59,8 +59,8 @@ const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 /// One prefetch instruction fetches a pair of cache lines. Even-numbered shards are prefetched when
 /// `offset` is at the first line of a pair, and odd-numbered shards when it is at the second line.
 ///
-/// It is slower to issue more prefetches, to prefetch all shards in the same iteration, or to
-/// prefetch before the loads.
+/// These alternatives are slower: issuing more prefetches, prefetching all shards in the same
+/// iteration, and prefetching before the loads.
 #[inline(always)]
 pub(super) fn prefetch_near_ahead(shards: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {

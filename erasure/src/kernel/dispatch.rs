@@ -1,9 +1,9 @@
 //! Implements the safe `Kernel` trait on top of the unsafe Reed-Solomon loops in `generic`. A
 //! kernel is the erasure coding arithmetic for one SIMD instruction set.
 //!
-//! Each method validates its slices, and then selects a compiled instance of a loop. The instance
-//! depends on the instruction set, the number of outputs, and whether the stores are non-temporal
-//! (`STREAM`).
+//! Each loop is compiled in several variants, by instruction set, number of output shards and kind
+//! of store. `STREAM` selects non-temporal stores. Each `Kernel` method validates its slices, and
+//! then calls the matching variant.
 
 use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 
@@ -14,10 +14,10 @@ use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 /// `$kernel` only if the CPU has the features. A kernel's `self` then proves CPU support, which the
 /// SAFETY comments below rely on.
 ///
-/// With the optional arguments after the `;`, the kernel computes checksums in the same pass as the
-/// parity. `$enable_checksums` is the `target_feature` attribute for that code.
-/// `$has_checksum_features` names a boolean field of `$kernel`, which may be true only if the CPU
-/// has those features. The calling module must then also define a
+/// If the two arguments after the `;` are given, the kernel computes checksums in the same pass as
+/// the parity. `$enable_checksums` is the `target_feature` attribute of the checksum code.
+/// `$has_checksum_features` names a boolean field of `$kernel`. That field must be false if the CPU
+/// lacks the features in that attribute. The calling module must also define a
 /// [`Checksum`](crate::kernel::vector::Checksum) named `Folded`.
 macro_rules! kernel {
     ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $has_checksum_features:ident, #[$enable_checksums:meta])?) => {
@@ -240,7 +240,7 @@ macro_rules! loops {
     };
 }
 
-/// Like `loops!`, but defines only the `encode` loop.
+/// Defines only the `encode` loop for a vector type and a checksum type.
 macro_rules! encode_loop {
     ($vector:ty, $checksum:ty $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -256,13 +256,13 @@ macro_rules! encode_loop {
     };
 }
 
-/// Converts run-time values into const-generic arguments, and calls the matching instance of a
-/// function. `$rows` is the number of outputs, from one to four. `$stream` selects non-temporal
-/// stores.
+/// Converts run-time values into const-generic arguments, and calls the matching variant of a
+/// function. `$rows` is the number of matrix rows, from one to four. Each row produces one output
+/// shard. `$stream` selects non-temporal stores.
 ///
-/// The second form also takes `$columns`, the number of matrix columns in use. With two or three
-/// rows and no more columns than rows, the instance processes `$rows` columns. Otherwise it
-/// processes all four.
+/// The second form also takes `$columns`, the number of matrix columns in use. There are special
+/// variants for two rows with at most two columns, and for three rows with at most three columns.
+/// All other variants process four columns.
 macro_rules! dispatch_by_row_count {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {

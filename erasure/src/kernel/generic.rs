@@ -62,15 +62,13 @@ impl<V: Vector> ParityConstants<V> {
 /// shards, as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite
 /// Fields", 2010).
 ///
-/// Pair `k` consists of the shards `2k` and `2k + 1`. The variable `a<k>` is the sum of the two
-/// shards, and `b<k>` is the second shard plus `2k · a<k>`. The `a` and `b` values of the parity
-/// pairs (5 and 6) are extrapolated from those of the data pairs (0 to 4).
+/// Pair `k` consists of the shards `2k` and `2k + 1`. Pairs 0 to 4 hold data, and pairs 5 and 6
+/// hold parity. The variable `a<k>` is the sum of the pair's two shards, and `b<k>` is its second
+/// shard plus `2k · a<k>`. The function extrapolates `a` and `b` from the data pairs to the parity
+/// pairs, and then solves for the parity shards.
 ///
 /// This shortcut works only for this crate's parity matrix. A test checks that it matches the
 /// matrix product for each of the 80 input bits (8 bits in each of 10 shards).
-///
-/// # Safety
-/// The CPU must support the instruction set.
 #[inline(always)]
 pub(super) unsafe fn compute_parity<V: Vector>(
     constants: &ParityConstants<V>,
@@ -134,7 +132,7 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // Each prefetch strategy has its own loop: a branch inside the loop would cause register spills
+    // Each prefetch strategy has its own loop. A branch inside the loop would cause register spills
     // that cost 20% of the speed.
     // SAFETY: guaranteed by the caller.
     unsafe {
@@ -307,11 +305,12 @@ pub(super) unsafe fn syndrome<
 /// so on). The loop loads each source once, and takes 22 multiplications.
 ///
 /// `outputs[n]` is a lost shard, and `sources[6 + n]` is the surviving shard of the same pair. The
-/// lost shard equals the surviving shard plus the correction `Σ rows[n][t] · terms[t]`.
-/// [`PartnerPlan`](crate::plan::PartnerPlan) describes the terms and the other arguments.
+/// lost shard equals the surviving shard plus `Σ rows[n][t] · correction_terms[t]`.
+/// [`PartnerPlan`](crate::plan::PartnerPlan) describes the correction terms and the other
+/// arguments.
 ///
-/// In the loop, `a`, `b` and `c` are the second shards of the three intact pairs. `w`, `x`, `y` and
-/// `z` are the surviving shards of the other four pairs.
+/// The other three pairs are intact. In the loop, `a`, `b` and `c` are their second shards. `w`,
+/// `x`, `y` and `z` are the surviving shards of the four damaged pairs.
 ///
 /// # Safety
 /// The requirements of [`encode`] apply to `sources` and `outputs`, with the range

@@ -21,7 +21,8 @@ struct Words([u64; WORDS_PER_VECTOR]);
 
 const LOW_BIT_OF_EACH_BYTE: u64 = 0x0101_0101_0101_0101;
 
-/// Multiplies every byte by 2 in GF(2^8): shifts the byte left, and XORs it with 0x1d on overflow.
+/// Multiplies every byte by 2 in GF(2^8). Each byte is shifted left, and is XORed with 0x1d if it
+/// overflows.
 #[inline(always)]
 fn gf_double(word: u64) -> u64 {
     let overflow_bits = (word >> 7) & LOW_BIT_OF_EACH_BYTE;
@@ -98,8 +99,7 @@ impl Vector for Words {
 
     #[inline(always)]
     unsafe fn stream(self, destination: *mut u8) {
-        // SAFETY: the caller meets the requirements of `stream`, the non-temporal store. They
-        // include the requirements of `store`.
+        // SAFETY: the caller's guarantees for this method include those that `store` requires.
         unsafe { self.store(destination) };
     }
 

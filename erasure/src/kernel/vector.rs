@@ -10,8 +10,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 pub(in crate::kernel) trait Vector: Copy {
     /// The size of a vector in bytes, which must be a divisor of 64.
     const BYTES: usize;
-    /// A constant multiplier, converted to the form that `multiply` needs. Depending on the
-    /// instruction set, this is for example a pair of lookup tables or a bit matrix.
+    /// A constant multiplier, converted to the form that `multiply` needs. The form depends on the
+    /// instruction set. Examples are a pair of lookup tables and a bit matrix.
     type Factor: Copy;
 
     /// Converts `constant` to the form that `multiply` needs.
@@ -32,7 +32,7 @@ pub(in crate::kernel) trait Vector: Copy {
     /// The CPU must support the instruction set, and `BYTES` bytes at `destination` must be
     /// writable.
     unsafe fn store(self, destination: *mut u8);
-    /// Stores the vector with a non-temporal store, which bypasses the cache.
+    /// Stores the vector, bypassing the cache.
     ///
     /// # Safety
     /// The requirements of [`Vector::store`] apply, and `destination` must be aligned to `BYTES`.
@@ -58,7 +58,7 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn new() -> Self;
-    /// Returns the initial state, for the first call to `fold`.
+    /// Returns the state to pass to the first call of `fold`.
     ///
     /// # Safety
     /// The CPU must support the instruction set.

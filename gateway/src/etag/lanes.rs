@@ -1,20 +1,22 @@
 //! Threads that compute the MD5 of many streams at once, in SIMD lanes. A stream is the data of one
 //! object or part.
 //!
-//! Data is submitted in runs. A run is a list of chunks, such as the data of one stripe. A stream's
-//! runs are numbered from 0. A batch is the set of streams that a thread hashes together, one per
-//! lane.
+//! Terms:
+//!
+//! - A run is a list of data chunks that are submitted together, such as the data of one stripe. A
+//!   stream's runs are numbered from 0.
+//! - A batch is the set of streams that a thread hashes together, one per lane.
 //!
 //! Hashing 16 streams takes hardly longer than hashing one, so larger batches cost less CPU. A
 //! run's hash is not needed until its stripe has been written to the storage nodes. Hashing is
 //! therefore deferred, to build larger batches.
 //!
 //! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
-//! when every open stream has a queued run. If only one stream is open, it is therefore hashed
-//! without delay. A thread forms a new batch after every [`SLICE_BYTES`].
+//! when every open stream has a queued run. The last rule means that a lone stream is hashed
+//! without delay. A thread forms a new batch after it has hashed [`SLICE_BYTES`] of each stream.
 //!
-//! The queue needs no limit of its own. Chunks live in the bounded pool of RDMA-registered memory,
-//! and each request holds only a few stripes.
+//! The queue of runs needs no size limit. Its chunks live in the bounded pool of RDMA-registered
+//! memory, and each request holds only a few stripes.
 //!
 //! Invariants: a stream's runs are hashed exactly once, in order of their numbers. A chunk is held
 //! until its bytes are hashed.
@@ -29,11 +31,12 @@ use tenfour_erasure::{Md5, Md5Lanes, crc64, crc64_combine};
 use tenfour_ops::counters::GatewayCounters;
 use tokio::sync::oneshot;
 
-/// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
+/// Bytes that a thread hashes per stream before it forms a new batch, which may include newly
+/// queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const MD5_BLOCK_BYTES: usize = 64;
-/// One hashing thread is started per this many CPUs. With all its SIMD lanes in use, one thread
-/// keeps up with several CPUs that write stripes.
+/// One hashing thread is started per this many CPUs. With all its SIMD lanes in use, a thread can
+/// hash data as fast as several CPUs can write it as stripes.
 const CPUS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
@@ -138,8 +141,8 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         Ok(pool)
     }
 
-    /// Opens an empty stream. If `with_crc64` is set, the stream's CRC-64/NVME is computed too.
-    /// That costs almost nothing when the stream is the only one in its batch.
+    /// Opens an empty stream. If `with_crc64` is set, the stream's CRC-64/NVME is computed too. The
+    /// CRC costs almost nothing when the stream is the only one in its batch.
     pub(crate) fn open_stream(&self, with_crc64: bool) -> Md5Stream<P> {
         let mut table = self.pool_state.table.lock();
         let id = table.next_stream_id;
@@ -173,7 +176,7 @@ impl<P> Drop for Md5Threads<P> {
     }
 }
 
-/// The MD5 computation of one object. Dropping it discards the runs that are still queued.
+/// The MD5 computation of one object or part. Dropping it discards the runs that are still queued.
 pub(crate) struct Md5Stream<P> {
     pool_state: Arc<PoolState<P>>,
     id: u64,
@@ -200,8 +203,8 @@ impl<P> Drop for Md5Stream<P> {
     fn drop(&mut self) {
         let mut table = self.pool_state.table.lock();
         let removed_state = table.remove_stream(self.id);
-        // Other streams may have been waiting for this one to queue a run, so a batch may now be
-        // due.
+        // Hashing of the other streams may have been deferred until this one queued a run. Without
+        // this stream, a batch may now be due.
         self.pool_state.wake_thread_if_needed(&table);
         drop(table);
         drop(removed_state);
@@ -408,7 +411,8 @@ impl<P: AsRef<[u8]>> PoolState<P> {
         }
     }
 
-    /// Hashes [`SLICE_BYTES`] of each stream, stopping early if any stream's run ends.
+    /// Hashes about [`SLICE_BYTES`] of each stream in the batch. Stops early if any stream's run
+    /// ends.
     fn hash_slice(&self, active_streams: &mut [ActiveStream<P>]) {
         let started_at = Instant::now();
         let (mut total_bytes, mut bytes_per_stream) = (0, 0);
@@ -435,8 +439,9 @@ impl<P: AsRef<[u8]>> PoolState<P> {
     }
 
     /// Advances all streams by the same number of 64-byte MD5 blocks, as many as their current
-    /// chunks allow. A chunk with less than a block left is hashed to its end. Returns `(step size
-    /// per stream, total hashed over all streams)`, both in bytes.
+    /// chunks allow. A chunk with less than a block left is hashed to its end.
+    ///
+    /// Returns the step size per stream and the total hashed over all streams, both in bytes.
     fn hash_step(
         &self,
         active_streams: &mut [ActiveStream<P>],

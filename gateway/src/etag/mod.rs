@@ -1,12 +1,15 @@
-//! Computes the ETag of an object or part while its stripes are written. There are three kinds:
+//! Computes the ETag of an object or part while its stripes are written. There are three kinds of
+//! ETag:
 //!
 //! - An MD5 ETag is the MD5 of the data, which is what clients expect.
 //! - A fast ETag is a hash of the per-block CRCs that the erasure encoder computes anyway.
 //! - A random ETag reveals nothing about the data. Some encrypted objects get one.
 //!
-//! Except for small objects, the MD5 runs on dedicated threads that hash many requests at once
-//! ([`lanes`]). The threads read each stripe from its send buffer, and the result is not needed
-//! until the commit. The object's CRC-64/NVME is derived from the encoder's block checksums.
+//! The MD5 is computed on dedicated threads that hash many requests at once ([`lanes`]), unless the
+//! object is small. The threads read each stripe from the buffer from which it is sent to the
+//! storage nodes. The MD5 is not needed until the object is committed.
+//!
+//! The object's CRC-64/NVME is derived from the encoder's per-block CRCs.
 //!
 //! For encrypted objects, all digests are computed over the plaintext ([`plain`]).
 //!
@@ -40,8 +43,8 @@ pub enum EtagKind {
     /// The MD5 of the object's data.
     #[default]
     Md5,
-    /// A digest of the stripes' block checksums. Costs almost nothing. The ETag is not an MD5, so
-    /// clients must not verify data against it.
+    /// A hash of the stripes' per-block CRCs, which costs almost nothing to compute. The ETag is
+    /// not an MD5, so clients must not verify data against it.
     Fast,
 }
 
@@ -60,8 +63,8 @@ pub(crate) struct EtagOptions {
     pub(crate) needs_crc64: bool,
     /// Use a random ETag, which reveals nothing about the data.
     pub(crate) uses_random_etag: bool,
-    /// The object is encrypted, so the erasure encoder's block checksums cover ciphertext and
-    /// cannot be used for these digests.
+    /// The object is encrypted. The erasure encoder's per-block CRCs then cover ciphertext, so the
+    /// digests cannot be derived from them.
     pub(crate) is_encrypted: bool,
 }
 
@@ -183,8 +186,8 @@ impl EtagFactory {
 }
 
 impl EtagHasher {
-    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter, with which
-    /// the caller must queue the stripe for hashing.
+    /// Adds the per-block CRCs of the next stripe. If an MD5 is needed, returns a submitter. The
+    /// caller must then use it to queue the stripe for hashing.
     pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
         self.crc64 = self
             .crc64

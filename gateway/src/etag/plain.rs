@@ -1,13 +1,14 @@
 //! Queues the plaintext of encrypted objects for MD5 hashing. Stripes contain only ciphertext, so
 //! the plaintext is kept in separate buffers until it is hashed.
 //!
-//! A package is the unit of encryption. A run is a list of packages that is submitted to the MD5
-//! threads at once. A run is pending from its submission until it is known to be hashed.
+//! A package is the unit of encryption, like a TLS record. A run is a list of packages that are
+//! submitted to the MD5 threads together. A run is pending from its submission until it is known to
+//! be hashed.
 //!
 //! Invariant: memory use is bounded, however slow the clients are. A request holds at most
-//! [`PENDING_RUNS_PER_REQUEST`] pending runs plus the run being filled, or 1.5 MiB in all. If fewer
-//! than eight requests are active, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`]
-//! runs (8 MiB).
+//! [`PENDING_RUNS_PER_REQUEST`] pending runs plus the run being filled, which is 1.5 MiB in all. If
+//! fewer than eight requests are active, the limit is higher. They then share
+//! [`PENDING_RUNS_TOTAL`] runs (8 MiB) equally.
 
 use super::{HashError, HashInputChunk, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
@@ -71,7 +72,7 @@ impl PlaintextQueue {
     }
 
     /// Waits until at most `max_pending_runs` runs are pending. Runs are hashed in order, so it is
-    /// enough to await the newest of the runs that must finish.
+    /// enough to await the last of the excess runs.
     async fn wait_for_pending(&mut self, max_pending_runs: usize) -> Result<(), HashError> {
         let Some(last_excess_run) = self
             .pending_runs

@@ -25,8 +25,8 @@ pub(super) struct UnavailableDisks<'a> {
     map: &'a ClusterMap,
     reject_reasons: BTreeMap<DiskId, RejectReason>,
     health_view: HealthView,
-    /// Whether to also avoid degraded disks: those that are slow, or that reject writes for a
-    /// reason other than being full.
+    /// Whether to also avoid degraded disks. A disk is degraded if it is slow, or if it rejects
+    /// writes for a reason other than being full.
     avoids_degraded_disks: bool,
     /// Upper bound of [`Self::min_tolerance`].
     min_tolerance_cap: Tolerance,
@@ -109,9 +109,9 @@ impl<'a> UnavailableDisks<'a> {
     /// Returns the number of node and disk losses that the stripe must survive when some disks are
     /// full.
     ///
-    /// A slow disk on a responsive node still counts as available, so it does not lower this
-    /// requirement. Otherwise a brief slowdown could weaken a stripe for a long time, because
-    /// repair cannot move a shard back to its assigned disk while that disk is full.
+    /// A slow disk on a responsive node counts as available, so it does not lower this requirement.
+    /// Otherwise a brief slowdown could weaken a stripe for a long time. Repair could not restore
+    /// the stripe's tolerance while the disks that are assigned to its shards are full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disk_counts = self.count_disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
@@ -140,8 +140,8 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     /// Counts, per node, the disks that are in service and match `predicate`. To save time in large
-    /// clusters, stops after `NODES_FOR_ANY_MIN_TOLERANCE` nodes. Further nodes would not change
-    /// the required tolerance.
+    /// clusters, counting stops after `NODES_FOR_ANY_MIN_TOLERANCE` nodes. Further nodes would not
+    /// change the required tolerance.
     fn count_disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (disk_id, disk) in &self.map.disks {
@@ -191,7 +191,7 @@ impl<'a> UnavailableDisks<'a> {
             .is_some_and(|tolerance| tolerance.is_at_least(self.min_tolerance()))
     }
 
-    /// Builds the error for too many full disks, which lists those disks.
+    /// Builds the error that reports too many full disks. The message lists them.
     pub(super) fn disks_full_error(&self) -> FanoutError {
         let full_disks: Vec<DiskId> = self
             .map

@@ -4,7 +4,7 @@
 //! 2. Picks substitutes for the disks that are unavailable.
 //! 3. Reserves a staging slot for every shard, all at once.
 //!
-//! A staging slot is a receive buffer on a storage node, and a `Credit` is the right to use one.
+//! A staging slot is a receive buffer on a storage node, and a `Credit` reserves one.
 
 use super::FanoutError;
 use super::availability::UnavailableDisks;
@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of placement groups sampled in search of one whose disks are all available.
 const GROUPS_TRIED_FOR_HEALTH_MAX: u64 = 8;
-/// Maximum number of placement groups sampled in search of emptier disks. Applies only once a group
-/// whose disks are all available has been found.
+/// Maximum number of placement groups sampled in search of emptier disks. This higher limit applies
+/// only after sampling has found a group whose disks are all available.
 const GROUPS_TRIED_FOR_BALANCE_MAX: u64 = 64;
 /// Interval between attempts to find a placement. The attempts stop after `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,11 +36,11 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct PlacementReservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
-    /// The number of node and disk losses that the placement was required to survive. Only enforced
-    /// while a disk is full.
+    /// The failure tolerance (nodes and disks) that was required of the placement. It is enforced
+    /// only while some disk is full.
     pub(super) min_tolerance: Tolerance,
-    /// One staging slot per shard, in shard order. An entry is `None` only if the shard's node must
-    /// store more shards than it has staging slots.
+    /// One credit per shard, in shard order. A shard gets `None` only if its node receives more
+    /// shards of this stripe than the node has staging slots.
     pub(super) credits: Vec<Option<Credit>>,
 }
 
@@ -78,9 +78,11 @@ pub(super) async fn reserve_placement(
     }
 }
 
-/// Where a stripe's shards go. `home_disks` are the disks that the placement group assigns to the
-/// shards. `initial_disks` are the disks that the shards are first written to, including any
-/// substitutes. If the stripe has fewer than 14 shards, the remaining array entries are unused.
+/// The disks to which a stripe's shards are written.
+///
+/// `home_disks` are the disks that the placement group assigns to the shards. `initial_disks` are
+/// the disks that the shards are sent to first. The two differ where a substitute replaces a home
+/// disk. If the stripe has fewer than 14 shards, the remaining array entries are unused.
 pub(super) struct Placement {
     shape: Shape,
     pub(super) group_id: PlacementGroupId,
@@ -99,8 +101,9 @@ impl Placement {
     /// Chooses a placement, and returns it with the minimum failure tolerance that it had to meet.
     ///
     /// Prefers a placement group whose disks are all responsive. Any unavailable disk is replaced
-    /// by a substitute before the first write. If too few disks are healthy, also uses disks that
-    /// are slow or have rejected writes. If that fails too, retries for up to `PLACEMENT_TIMEOUT`.
+    /// by a substitute before the first write. If too few disks are healthy, the search also
+    /// accepts disks that are slow or have rejected writes. If it still finds no placement, it
+    /// retries for up to `PLACEMENT_TIMEOUT`.
     async fn choose(
         gateway_state: &GatewayState,
         stripe_id: StripeId,
@@ -205,8 +208,8 @@ impl Placement {
             .map(|slot| slot.disk);
         let mut initial_disks = home_disks;
         // Also move shards off nodes that hold too many of them. If this stripe has fewer shards
-        // than the cluster's default stripe, apply the per-node limit of the default stripe. A
-        // stripe with fewer shards need not be spread more evenly than the others.
+        // than the cluster's default, use the per-node limit of the default shape. A narrow stripe
+        // need not be spread more evenly than the others.
         let overcrowded_shards =
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
@@ -249,8 +252,8 @@ impl Placement {
         })
     }
 
-    /// Acquires a staging slot for each shard. If a node must store more shards than it has slots,
-    /// the extra shards get none.
+    /// Reserves a staging slot for each shard. If a node receives more shards than it has staging
+    /// slots, the extra shards get no credit.
     ///
     /// Returns `None` if a node disconnects, a node reduces its number of slots, a disk becomes
     /// slow, or the deadline passes.

@@ -21,9 +21,10 @@ impl Fanout<'_> {
         .with_min_tolerance_cap(self.min_tolerance)
     }
 
-    /// Removes the shard from `shards_to_retry_on_home_disk`, and returns its home disk. Also
-    /// records that disk in `placement.initial_disks`. Returns `None` if the shard is not in the
-    /// list, or if the disk is unavailable.
+    /// If the shard is waiting in `shards_to_retry_on_home_disk`, removes it from that list and
+    /// returns its home disk. The home disk then becomes the shard's entry in
+    /// `placement.initial_disks`. Returns `None` if the shard is not in the list, or if its home
+    /// disk is unavailable.
     pub(super) fn take_home_disk_retry(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
             .shards_to_retry_on_home_disk
@@ -110,9 +111,9 @@ impl Fanout<'_> {
             })
     }
 
-    /// Returns how many of the shard's write attempts count toward `ATTEMPTS_MAX`. Attempts on full
-    /// disks do not count. Their number is bounded anyway, because each full disk is tried only
-    /// once.
+    /// Returns how many of the shard's write attempts count toward `ATTEMPTS_PER_SHARD_MAX`.
+    /// Attempts on full disks do not count. Their number is bounded anyway, because each full disk
+    /// is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let reject_reasons = self.gateway_state.nodes.rejecting_disks();
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
@@ -150,9 +151,12 @@ impl Fanout<'_> {
             .collect()
     }
 
-    /// Returns the disk on which each shard is expected to end up. That is the disk of the shard's
-    /// accepted write, if there is one. Otherwise it is the disk of its standby copy, which is
-    /// durable but held in reserve. Otherwise it is the disk of its latest outstanding attempt.
+    /// Returns the disk on which each shard is expected to end up. That is the first of these that
+    /// exists:
+    ///
+    /// 1. the disk of the shard's accepted copy;
+    /// 2. the disk of its standby copy, which is durable but held in reserve;
+    /// 3. the disk of its latest outstanding attempt.
     fn expected_disks(&self) -> [Option<DiskId>; TOTAL_SHARDS] {
         let mut shard_disks = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {

@@ -1,8 +1,8 @@
 //! Chooses the disk from which to fetch each shard during a read of a stripe (a gather).
 //!
 //! A holder is a disk that the cluster map lists for the shard. A holder is usable if its node is
-//! connected, and it has not failed to supply the shard during this read. It is ready if it also
-//! responds promptly and the map does not mark it as lost.
+//! connected and the holder has not failed to supply the shard during this read. A usable holder is
+//! ready if it responds promptly and the map does not mark it as lost.
 //!
 //! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
 //! without those shards, the fetches are retried briefly before the read fails. If a node is
@@ -52,7 +52,7 @@ pub(super) struct RetryState {
 
 impl Gather {
     /// Updates each shard's flags. `is_failed` is set if the shard has no usable holder. `is_late`
-    /// is set if its holder is not ready.
+    /// is set if its next holder is not ready.
     pub(super) fn refresh_shard_flags(&mut self) {
         for index in self.row.shards() {
             let holder = self.next_holder(index);
@@ -85,9 +85,9 @@ impl Gather {
             })
     }
 
-    /// Returns the shard's home disk, which is the one that its placement group assigns. Does so
-    /// only if the stripe's metadata row names a substitute disk, and that disk turned out not to
-    /// have the shard. Repair may have moved the shard to its home disk since the row was read.
+    /// Returns the shard's home disk if the shard is not on the substitute disk that the stripe's
+    /// metadata row names. The home disk is the one that the placement group assigns. Repair may
+    /// have moved the shard there since the row was read.
     fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
@@ -110,7 +110,7 @@ impl Gather {
     }
 
     /// Returns whether repair may have moved this shard since the stripe's row was read, or is
-    /// about to move it. If so, a disk that does not find the shard is no sign of damage.
+    /// about to move it. In that case, a "not found" response does not indicate damage.
     fn may_have_moved(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self
@@ -119,8 +119,8 @@ impl Gather {
                 .is_some_and(|placement_group| !placement_group.slot(index).sources.is_empty())
     }
 
-    /// Returns whether an unavailable shard may soon be available. It may if one of its holders has
-    /// not reported it missing or damaged, and the cluster map shows that holder's node as up.
+    /// Returns whether an unavailable shard may soon be available. This requires a holder that has
+    /// not reported the shard as missing or damaged, on a node that the cluster map shows as up.
     fn may_become_available(&self, index: ShardIndex) -> bool {
         if self.excluded_parity_shards.contains(&index) {
             return false;
@@ -140,8 +140,9 @@ impl Gather {
             })
     }
 
-    /// Backs off (or, on the first retry, refreshes the map), then re-evaluates the holders.
-    /// Returns false if the retry timeout has passed, or too few shards can become available.
+    /// Prepares the next retry. The first call refreshes the cluster map, and later calls back off.
+    /// The holders are then evaluated again. Returns false if the retry timeout has passed, or if
+    /// too few shards can become available.
     pub(super) async fn prepare_retry(&mut self) -> bool {
         let retry_deadline =
             (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.get_or_start_deadline());
@@ -196,8 +197,8 @@ impl Gather {
     }
 
     /// Fetches a newer cluster map after a node reported that a shard has moved since
-    /// `stale_epoch`. Waits only as long as for a slow fetch (the hedge delay), since the shard can
-    /// be reconstructed instead.
+    /// `stale_epoch`. Gives up after the hedge delay, which is the time after which a fetch counts
+    /// as overdue. The shard can then be reconstructed instead.
     pub(super) async fn refresh_map(&mut self, stale_epoch: Epoch) {
         increment(&self.gateway_state.counters.stale_map_rejections);
         if self.map.epoch > stale_epoch {

@@ -27,9 +27,11 @@ use tokio::time::timeout;
 /// Maximum length of a fetch that merges adjacent ranges. Up to this length, the node schedules the
 /// fetch in its queue for small reads.
 const MERGED_BYTES_MAX: usize = 256 << 10;
-/// Upper bounds for estimating the size of an encoded response. `CHECKSUM_BYTES_MAX` is the size of
-/// one block checksum. `FRAMING_BYTES_MAX` is the overhead of the other fields. It is counted once
-/// per range, and once for the response itself.
+/// Upper bounds for estimating the size of an encoded response.
+///
+/// - `CHECKSUM_BYTES_MAX` is the size of one block checksum.
+/// - `FRAMING_BYTES_MAX` is the size of the other fields. It is counted once per range, and once
+///   for the response itself.
 const CHECKSUM_BYTES_MAX: usize = 10;
 const FRAMING_BYTES_MAX: usize = 16;
 /// Limit on the total wait for responses, in multiples of the hedge delay (the time after which a
@@ -125,9 +127,9 @@ pub(crate) async fn gather_many(
 
 /// Waits for `expected_count` responses, for at most `HEDGE_DELAYS_MAX` hedge delays.
 ///
-/// Once a response has arrived, gives up as soon as a hedge delay passes without another. Until
-/// then it keeps waiting, because the nodes are probably all busy. Falling back to one request per
-/// range would add to their load.
+/// After the first response, gives up as soon as a hedge delay passes without another one. Before
+/// the first response, it keeps waiting, because the nodes are probably all busy. Falling back to
+/// one request per range would add to their load.
 async fn collect_responses(
     gateway_state: &GatewayState,
     inbox: &Inbox<FetchManyResponse>,
@@ -150,8 +152,8 @@ async fn collect_responses(
     responses
 }
 
-/// Returns one fetch per chunk, and the number of chunks of each range. A range is skipped, with a
-/// count of 0, if any of its disks is slow, disconnected or marked as lost.
+/// Returns one fetch per chunk, and the number of chunks in each range. If any disk that a range
+/// needs is slow, disconnected or marked as lost, the range is skipped and its count is 0.
 fn plan_fetches<'a>(
     gateway_state: &GatewayState,
     ranges: &'a [(Arc<StripeRow>, Range<usize>)],

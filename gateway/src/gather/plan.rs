@@ -31,8 +31,8 @@ pub(super) struct ShardState {
     /// The shard is overdue, or its disk is known to be slow. The read uses the shard if it
     /// arrives, but waits for it only if too few other shards remain.
     pub(super) is_late: bool,
-    /// A stripe with fewer than ten data shards does not store the remaining ones. This is such a
-    /// shard, and it counts as all zeros.
+    /// The shard is not stored, because the stripe has fewer than ten data shards. It counts as all
+    /// zeros.
     pub(super) is_omitted: bool,
 }
 
@@ -151,9 +151,9 @@ fn covering_range(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.min(b.start)..a.end.max(b.end)
 }
 
-/// Plans the next fetches. If all needed shards are available, fetches only the needed blocks.
-/// Otherwise the missing range must be reconstructed, and the same range is fetched from ten other
-/// shards. Among those, shards that the read needs anyway are preferred.
+/// Plans the next fetches. If all needed shards are available, the plan covers only the needed
+/// blocks. Otherwise the missing range must be reconstructed, so the plan fetches that range from
+/// ten other shards. It prefers shards that the read needs anyway.
 pub(super) fn plan_fetches(
     shard_ranges: &[ShardRange],
     shard_states: &[ShardState; TOTAL_SHARDS],
@@ -182,8 +182,8 @@ pub(super) fn plan_fetches(
         |index: ShardIndex| missing_ranges().find(|shard_range| shard_range.index == index);
     let mut fetches = Vec::new();
     let mut rebuild_input_count = 0;
-    // Prefer shards that are needed anyway, then data shards, which take less computation to decode
-    // than parity shards.
+    // Prefer shards that are needed anyway. Among the others, data shards come first, because
+    // decoding from them takes less computation than decoding from parity shards.
     let needed_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_some());
     let other_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_none());
     for index in needed_shards.chain(other_shards) {

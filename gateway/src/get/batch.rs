@@ -205,13 +205,15 @@ impl Gateway {
 }
 
 impl ObjectReader {
-    /// Returns whether the reader has data left to read, and none of it is fetched or buffered yet.
+    /// Returns whether the reader has data left to read, and none of that data is buffered or being
+    /// fetched.
     fn needs_fetch(&self) -> bool {
         self.fetch_offset == self.delivered_offset && self.fetch_offset < self.end_offset
     }
 
-    /// Plans a read that is short and lies within one stripe. Returns the data's location
-    /// (segment), and one step that reads all of it. Returns `None` for any other read.
+    /// Plans a read that is short and lies within one stripe. Returns the segment that locates the
+    /// data in its stripe, and one step that reads all of the data. Returns `None` for any other
+    /// read.
     fn plan_single_step_read(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
             self.end_offset - self.fetch_offset <= BATCHED_READ_BYTES_MAX

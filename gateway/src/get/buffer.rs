@@ -65,8 +65,8 @@ impl ReadaheadData for ReadBuffer {
     }
 }
 
-/// One read from the nodes or the cache. It covers part of an extent, which is an object's byte
-/// range within one stripe.
+/// One read from the nodes or the cache. It covers some or all of an extent, which is the part of
+/// an object that is stored in one stripe.
 pub(super) struct ReadStep {
     pub(super) extent: Extent,
     /// Number of object (plaintext) bytes.

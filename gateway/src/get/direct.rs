@@ -38,8 +38,8 @@ use tenfour_types::{Scaled, ShardIndex};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 /// With RDMA's dynamically connected (DC) transport, a node may write to the client only for a
-/// limited time. The gateway waits this much longer, to allow for clock drift and for packets still
-/// in the network.
+/// limited time. The gateway adds this margin to that time, to allow for clock drift and for
+/// packets still in the network.
 const DC_WRITE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The state of a reader whose data is written to the client directly by the nodes.
@@ -85,8 +85,8 @@ impl ObjectReader {
     /// Returns whether the data that the read needs from its first stripe appears to be cached.
     /// Only the first and the last page of that data are checked.
     ///
-    /// If only the first page is cached, as a file's header often is, the rest is probably not.
-    /// That page is then dropped from the reader's buffer, and the reader is rewound.
+    /// The first page alone is often cached, because it holds a file's header. If the last page is
+    /// not cached too, this drops the first page from the reader's buffer and rewinds the reader.
     async fn keep_buffer_if_cached(&mut self) -> bool {
         if self.fetch_offset == self.delivered_offset {
             return false;
@@ -226,7 +226,7 @@ struct ChunkSource {
     payload_offset: u32,
 }
 
-/// The chunks of one stripe.
+/// The chunks that a direct read needs from one stripe, and the nodes that will deliver them.
 struct PlannedStripe {
     gateway: Gateway,
     object_version: ObjectVersion,
@@ -346,7 +346,8 @@ impl DirectStripe for PlannedStripe {
     }
 }
 
-/// Reads chunks that no node delivered, and counts their bytes.
+/// Reads the chunks that no node delivered, and adds their bytes to the `direct_fallback_bytes`
+/// counter.
 struct FallbackReader(ObjectReader);
 
 #[async_trait::async_trait]
@@ -362,8 +363,8 @@ impl BodyStream for FallbackReader {
 }
 
 /// Sends the requests, and returns the indexes and digests of the delivered chunks. Gives up on the
-/// remaining chunks once no node has responded for `hedge_delay`. A fixed deadline would not work,
-/// because the nodes would seem late whenever the client's network port is saturated.
+/// remaining chunks once no node has responded for `hedge_delay`. The deadline is not fixed,
+/// because a saturated network port on the client would then make the nodes seem late.
 async fn deliver_until_stalled(
     requests: Vec<DeliveryRequest<'_>>,
     hedge_delay: Duration,
@@ -400,8 +401,9 @@ async fn deliver_until_stalled(
 }
 
 /// Delivers a chunk over the DC transport, in two phases. First the node reads the chunk from disk,
-/// and reports that it is ready. If that took less than `hedge_delay`, the node is then told to
-/// write to the client. A slow disk therefore cannot cause a write after the gateway has given up.
+/// and reports that it is ready. If that took less than `hedge_delay`, the gateway tells the node
+/// to write to the client. A slow disk therefore cannot cause a write after the gateway has given
+/// up.
 ///
 /// If the write fails or gets no response, this function waits until none of the write's packets
 /// can still arrive.

@@ -1,8 +1,9 @@
 //! Protects an overwritten or deleted object version from garbage collection, with a pin stored in
 //! its metadata group.
 //!
-//! Ordinary reads are protected by a read ticket instead. A ticket needs no commit, but it also
-//! delays the collection of unrelated data. A pin affects only its version, but costs two commits.
+//! Ordinary reads are protected by a read ticket instead, which the gateway holds in memory. A
+//! ticket needs no commit, but it also delays the collection of unrelated data. A pin affects only
+//! its version, but costs one commit to add and one to remove.
 
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
@@ -15,7 +16,8 @@ use tokio::time::sleep;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps a replaced version readable until this value is dropped, or the gateway's lease ends.
+/// Keeps a replaced version readable until this value is dropped, or until the gateway's lease from
+/// the metadata service ends.
 pub(super) struct MetadataPin {
     _unpin_signal: oneshot::Sender<()>,
 }
@@ -61,7 +63,8 @@ async fn pin_until_dropped(
     .await;
 }
 
-/// Resends a command until it gets a reply or the lease ends. Returns its id if it succeeded.
+/// Resends a command until it gets a reply or the gateway's lease ends. Returns the command's id if
+/// the command succeeded.
 async fn commit_with_retry(
     gateway: &Gateway,
     lease: &Lease,

@@ -1,18 +1,19 @@
-//! Keeps the object version being read from being garbage collected (pins it). Other data that is
-//! deleted during the read can still be collected.
+//! Pins the object version being read, which keeps it from being garbage collected. Other data that
+//! is deleted during the read can still be collected.
 //!
 //! Each metadata lookup returns a read ticket. A ticket protects all data that its metadata group
 //! replaces or deletes after the ticket was taken. A client may read for hours, so one ticket could
-//! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
-//! new one (renewed), which is safe as long as the version is still current.
+//! keep a lot of garbage from being collected. The reader therefore renews its ticket periodically,
+//! by exchanging it for a new one. That is safe as long as the version is still current.
 //!
-//! Once the version is replaced, a GET keeps its last ticket for a limited time. An object handle
-//! keeps a version open for many reads. It exchanges its last ticket for a [`MetadataPin`], which
-//! protects only that version.
+//! Once the version is replaced, a GET keeps its last ticket for a limited time. An object handle,
+//! which keeps a version open for many reads, has no such limit. It exchanges its last ticket for a
+//! [`MetadataPin`], which protects only that version.
 //!
-//! A new ticket protects only the data's current location, but background jobs can move the data of
-//! a current version to other stripes. Each renewal therefore starts a new *generation*. In each
-//! generation, readers must look up their segments (the locations of the data in stripes) again.
+//! A segment is the location of a part of the object's data within a stripe. Background jobs can
+//! move the data of a current version to other stripes, and a new ticket protects only the data's
+//! current location. Readers must therefore look up their segments again after each renewal. The
+//! *generation* is a counter that tells them when to do so. It increases with each renewal.
 
 use super::ObjectVersion;
 use super::metadata_pin::MetadataPin;
@@ -27,8 +28,8 @@ use tokio::time::sleep;
 
 /// Keeps a version readable for one reader, until dropped.
 pub(super) struct VersionPin {
-    /// The ticket from the initial lookup. When the first bytes are delivered, it moves to
-    /// `renewal` or is released.
+    /// The ticket from the initial lookup. When the first bytes are delivered, the ticket is either
+    /// handed to `renewal` or released.
     initial_ticket: Option<ReadTicket>,
     renewal: Option<Arc<TicketRenewal>>,
     initial_generation: u64,
@@ -47,7 +48,7 @@ pub(super) struct TicketRenewal {
 #[derive(Default)]
 struct PinnedLocation {
     generation: u64,
-    /// For an object handle, the segments that were looked up in this generation, by object offset.
+    /// The segments that an object handle has looked up in this generation, keyed by object offset.
     /// Always `Some` for a handle, and `None` for a plain GET.
     handle_segments: Option<BTreeMap<u64, Segment>>,
 }
@@ -85,8 +86,8 @@ impl VersionPin {
         }
     }
 
-    /// Creates a pin for another reader of part of the same range. The new pin shares this one's
-    /// `renewal`, which must already have started.
+    /// Creates a pin for a second reader, which reads part of the same range. The new pin shares
+    /// this one's `renewal`, which must already have started.
     pub(super) fn share_renewal(&self) -> Self {
         Self {
             initial_ticket: None,
@@ -150,9 +151,9 @@ impl VersionPin {
         std::mem::replace(&mut self.seen_generation, generation) != generation
     }
 
-    /// Whether a failed fetch at `offset` should be retried after a new lookup of the segments.
-    /// That is worthwhile only if the ticket was renewed during the read, because the data may then
-    /// have moved. Records the retry, so that the same offset is not retried twice in a row.
+    /// Returns whether to look up the segments again and retry a failed fetch at `offset`. That is
+    /// worthwhile only if the ticket was renewed during the read, because the data may then have
+    /// moved. Also records the retry, so that the same offset is not retried twice in a row.
     pub(super) fn should_retry_fetch(&mut self, offset: u64) -> bool {
         self.generation() != self.initial_generation
             && self.last_retried_fetch_offset.replace(offset) != Some(offset)
@@ -294,7 +295,7 @@ async fn renew_ticket(
     })
 }
 
-/// Looks up as many of a pinned version's first segments as one query returns. Returns an empty
+/// Looks up the first segments of a pinned version, as many as one query returns. Returns an empty
 /// list on failure, in which case each reader does its own lookup.
 async fn look_up_first_segments(gateway: &Gateway, object_version: &ObjectVersion) -> Vec<Segment> {
     let query = object_version.segments_query((0, u64::MAX));

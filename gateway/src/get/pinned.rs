@@ -1,5 +1,5 @@
-//! The state behind an open object handle. It protects one object version from garbage collection
-//! (pins it), and creates readers for any range of that version.
+//! The state behind an open object handle. It pins one object version against garbage collection,
+//! and creates readers for any range of that version.
 
 use super::ObjectReader;
 use super::buffer::ReadBuffer;

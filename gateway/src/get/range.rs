@@ -31,7 +31,8 @@ pub(super) fn resolve_range(
 }
 
 /// Returns the byte range of a part. For a multipart object, `view` must come from a lookup of that
-/// part, which returns only that part and its segments. Any other object has exactly one part.
+/// part, because such a view contains only that part and its segments. Any other object has exactly
+/// one part.
 fn part_range(view: &ObjectView, part_number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {

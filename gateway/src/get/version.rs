@@ -33,8 +33,9 @@ impl ObjectVersion {
         }
     }
 
-    /// Builds a query for the version's manifest, and for the first segments (data locations) of
-    /// `range`. The response shows whether the version still exists.
+    /// Builds a query for the version's manifest, and for the first segments of `range`. A segment
+    /// is the location of a part of the object's data within a stripe. The response shows whether
+    /// the version still exists.
     pub(super) fn manifest_query(
         &self,
         feature_level: Level,

@@ -68,8 +68,8 @@ fn live_gateway_leases(status: &ClusterStatus) -> Vec<LeaseId> {
     live_leases
 }
 
-/// Returns the gateway that is responsible for the metadata group at `group_index` in the list of
-/// groups.
+/// Returns the lease of the gateway that is responsible for the metadata group at `group_index` in
+/// the list of groups.
 fn assigned_gateway(live_leases: &[LeaseId], group_index: usize) -> Option<LeaseId> {
     live_leases
         .get(group_index.checked_rem(live_leases.len())?)

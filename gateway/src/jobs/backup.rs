@@ -1,7 +1,9 @@
 //! Metadata backups. A backup holds one snapshot of each metadata group, and the snapshots are
-//! consistent with each other. They are read in chunks, and each chunk is stored as a regular
-//! stripe. Most backups are incremental, and hold only the changes since an earlier backup.
-//! `series.rs` decides when that is possible.
+//! consistent with each other. Each snapshot is read in chunks, and each chunk is stored as a
+//! regular stripe.
+//!
+//! Most backups are incremental, and hold only the changes since an earlier backup. `series.rs`
+//! decides when an incremental backup is possible.
 //!
 //! A backup's catalogue lists its snapshots, and is written last. A crash before then leaves a
 //! backup that cannot be restored. Its shards are removed once a later backup completes.
@@ -71,8 +73,8 @@ impl Gateway {
     /// Takes a metadata backup now. On success, the backup is restorable and contains everything
     /// that was acknowledged before the call.
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
-        // Pass an unlimited retention, so that a manual backup expires no old ones. That is left to
-        // the backup scheduler.
+        // Pass an unlimited retention, so that a manual backup never expires older backups. Only
+        // the backup scheduler expires them.
         let series_status = SeriesStatus::read(self, Duration::MAX).await?;
         if let Some(backup) = self.back_up_incremental(&series_status).await? {
             return Ok(backup);
@@ -144,8 +146,8 @@ impl Gateway {
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, at no more than `max_bytes_per_second` if that is set. Stores the
-    /// backup's number in `backup_number_out` as soon as it is allocated.
+    /// Takes a full backup, limited to `max_bytes_per_second` if that is set. Stores the backup's
+    /// number in `backup_number_out` as soon as the number is allocated.
     async fn back_up_full(
         &self,
         series_status: &SeriesStatus,
@@ -312,10 +314,10 @@ impl Gateway {
 /// A backup that has been started.
 struct PendingBackup {
     number: u64,
-    /// Id of the backup series, which is a chain of full and incremental backups. Always 0 if the
-    /// cluster's feature level is below 3, because incremental backups are not supported then.
+    /// Id of the backup series, which is a chain of full and incremental backups. Always 0 below
+    /// cluster feature level 3, which introduced incremental backups.
     series_id: u128,
-    /// For an incremental backup, the number of the backup that it builds on; otherwise 0.
+    /// For an incremental backup, the number of the backup that it builds on. 0 for a full backup.
     base_number: u64,
     /// The disks that are permanently out of service. Set only for full backups at cluster feature
     /// level 3 or higher.

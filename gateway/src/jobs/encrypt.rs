@@ -2,9 +2,10 @@
 //!
 //! Each version's data is rewritten as ciphertext. One metadata command then points the version at
 //! the new data, provided that the version has not changed since it was read. The command changes
-//! nothing else, so concurrent changes to tags, ACLs and locks are kept. An interrupted run leaves
-//! only uncommitted stripes, which are garbage-collected. The next run skips versions that are
-//! already encrypted.
+//! nothing else, so concurrent changes to tags, ACLs and locks are kept.
+//!
+//! An interrupted run leaves only uncommitted stripes, which are garbage collected. The next run
+//! skips versions that are already encrypted.
 
 use crate::gateway::Gateway;
 use crate::memory::UserFlow;
@@ -59,8 +60,8 @@ pub struct EncryptionProgress {
 
 impl Gateway {
     /// Encrypts a bucket's plaintext versions with the bucket's default encryption, or with SSE-S3
-    /// if no default is set. `on_progress` is called after each version. Its last argument is the
-    /// error, if that version failed.
+    /// if no default is set. `on_progress` is called after each version. If that version failed,
+    /// the callback's last argument holds the error.
     pub async fn encrypt_bucket(
         &self,
         access_request: &AccessRequest,
@@ -181,8 +182,8 @@ impl Gateway {
         if object_metadata.attributes.encryption.is_some() {
             return Ok(false);
         }
-        // The commit carries the metadata rows of all new stripes, and must fit into one Raft
-        // entry. That limits the object's size.
+        // The commit carries the metadata rows of all new stripes, and must fit into one Raft log
+        // entry. That limits the size of the objects that can be encrypted.
         if object_metadata.manifest.size > PUT_BYTES_MAX {
             return Err(OpError::InvalidRequest(
                 "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
@@ -259,8 +260,8 @@ impl Gateway {
                 )
                 .await;
             let (summary, part_data) = write_result.map_err(|error| relay.root_cause(error))?;
-            // Verify the checksums before committing: the commit frees the plaintext, after which
-            // the encrypted data is the only copy.
+            // Verify the checksums before committing. The commit frees the plaintext, which leaves
+            // the encrypted data as the only copy.
             if summary.checksums != checksums {
                 return Err(OpError::ChecksumMismatch("checksum"));
             }

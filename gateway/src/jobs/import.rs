@@ -1,5 +1,5 @@
-//! Runs bucket imports. An import copies a bucket's objects from another S3 store (the source). Its
-//! copy job runs in the background on one live gateway.
+//! Runs bucket imports. An import copies a bucket's objects from another S3 store, called the
+//! source. Each import has a copy job, which runs in the background on one live gateway.
 
 use crate::gateway::Gateway;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,8 +69,8 @@ impl Gateway {
     /// Removes the import tombstones of deleted buckets. An import tombstone marks a key that was
     /// deleted during an import, so that the key is not imported again.
     ///
-    /// `buckets_with_tombstones` holds the buckets that had tombstones at the last call. This call
-    /// updates it.
+    /// `buckets_with_tombstones` holds the buckets that had tombstones at the previous call, and is
+    /// updated for the next call.
     ///
     /// Errors are only logged. Bucket ids are not reused, so leftover tombstones do no harm beyond
     /// taking up space.
@@ -111,10 +111,10 @@ impl Gateway {
     }
 
     /// Waits until the bucket's import is assigned to this gateway. If `should_be_assigned` is
-    /// false, waits until it no longer is.
+    /// false, waits until the import is no longer assigned to it.
     ///
-    /// The bucket's id selects a metadata group. The gateway that does that group's background work
-    /// also runs the import. This spreads imports over the gateways.
+    /// To spread imports over the gateways, each bucket id is mapped to a metadata group. The
+    /// import is assigned to the gateway that does that group's background work.
     async fn wait_for_assignment(&self, bucket_id: BucketId, should_be_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();

@@ -30,13 +30,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 /// How many times a day to check whether a scan is due. The resulting interval is clamped to
-/// `POLL_INTERVAL_RANGE`. A day lasts 24 hours, except in tests.
+/// `POLL_INTERVAL_RANGE`. A day lasts 24 hours, unless a test shortens it.
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// The takeover timeout is the day length divided by this number, clamped to
-/// `TAKEOVER_TIMEOUT_RANGE`. Any gateway may take over a scan that has made no progress for that
-/// long. This is needed because the assigned gateway may not run lifecycle scans at all.
+/// Any gateway may take over a scan that has made no progress for the takeover timeout. This is
+/// needed because the assigned gateway may not run lifecycle scans at all. The timeout is the day
+/// length divided by this number, clamped to `TAKEOVER_TIMEOUT_RANGE`.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(900));
@@ -142,8 +142,9 @@ impl LifecycleScanner {
             return Ok(());
         };
         let cluster_now_ms = self.read_cluster_time_ms(group_id).await?;
-        // If the local clock has passed midnight but cluster time has not, refresh cluster time for
-        // the next poll. The local clock only triggers this refresh; it never decides what expires.
+        // If the local clock has passed midnight but cluster time has not, request an update of
+        // cluster time for the next poll. The local clock only triggers this update. It never
+        // decides what expires.
         if cluster_now_ms < round_down_to_midnight(tenfour_ops::now_ms(), self.day_length) {
             self.gateway.metadata().request_time_update().await;
         }

@@ -1,7 +1,8 @@
-//! Repacks small objects into full stripes. There are two kinds of candidates:
+//! Repacks small objects into full stripes. An object is a candidate in either of these cases:
 //!
-//! - An object that was written in a stripe of its own, and is therefore spread over many nodes.
-//! - An object that keeps a mostly deleted stripe from being freed.
+//! - It was written in a stripe of its own, and is therefore spread over many nodes.
+//! - Most of the other data in its stripe has been deleted, so it keeps the stripe from being
+//!   freed.
 //!
 //! Once a day, the gateway assigned to a metadata group slowly scans the group for candidates.
 //! Candidates of similar size are batched until a batch fills a stripe. Leftover candidates wait
@@ -38,7 +39,7 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// The delay between the gateway's start and the first scan is a day divided by this number.
+/// The first scan starts one day divided by this number after the gateway starts.
 const START_DELAY_DAY_DIVISOR: u32 = 24;
 /// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
@@ -80,7 +81,7 @@ enum RepackError {
     ChecksumMismatch,
 }
 
-/// Authorizer for background jobs. Allows any access to this bucket, as long as the bucket exists.
+/// Allows a background job any access to one bucket, as long as the bucket exists.
 pub(super) struct InternalAccess(pub(super) BucketId);
 
 impl Authorize for InternalAccess {
@@ -121,9 +122,9 @@ impl Gateway {
     /// Whether this gateway may move the metadata group's objects to other stripes. The group must
     /// be assigned to this gateway.
     ///
-    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled. No
-    /// newer backup may ever be taken. The existing one would then point to freed locations, even
-    /// for objects that no client has changed.
+    /// Moving is not allowed if a metadata backup exists but automatic backups are disabled,
+    /// because that backup may never be replaced. After a move, it would point to freed locations,
+    /// even for objects that no client has changed.
     pub(super) async fn may_move_objects(
         &self,
         group_id: MetaGroupId,
@@ -214,7 +215,8 @@ impl Gateway {
     }
 
     /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
-    /// are skipped. If the remaining objects no longer fill a stripe, they stay in `batch`.
+    /// are skipped. If the remaining objects no longer fill a stripe, nothing is written and they
+    /// stay in `batch`.
     async fn repack_batch(&self, group_id: MetaGroupId, batch: &mut Vec<RepackCandidate>) -> usize {
         let reads = std::mem::take(batch)
             .into_iter()
@@ -297,8 +299,8 @@ impl Gateway {
         if !unfilled_bytes.is_empty() {
             return Err(RepackError::Changed);
         }
-        // The read verified the data, but it could have been corrupted in memory since. Check the
-        // object's checksum before writing to the new stripe.
+        // The read verified the data, but the data could have been corrupted in memory since then.
+        // Check the object's checksum before writing to the new stripe.
         verify_crc64(&opened_object.manifest.checksums, &small_object.bytes)?;
         Ok(small_object)
     }

@@ -1,12 +1,12 @@
-//! Restriping rewrites objects whose stripes are wider than the cluster's current shape. A stripe's
-//! shape is its erasure-coding layout, and a wider shape has more data shards. Stripes that are too
-//! wide do not survive the configured number of node failures. They occur after an upgrade, after
-//! the cluster has shrunk, or after that number was raised.
+//! Restriping rewrites objects whose stripes are wider than the cluster's current shape. A shape is
+//! an erasure-coding layout, and a wider shape has more data shards. Stripes that are too wide do
+//! not survive the configured number of node failures. They occur after an upgrade, after the
+//! cluster has shrunk, or after the configured failure tolerance was raised.
 //!
-//! The gateway assigned to a metadata group scans the group's object versions (a pass). It copies
-//! each object, or each part, into new stripes. One metadata command then points the version at the
-//! new stripes. Clients see no change. An interrupted copy leaves only garbage, and it is safe for
-//! two gateways to restripe the same group.
+//! A pass is one scan of a metadata group's object versions, done by the gateway assigned to that
+//! group. The gateway copies each affected object, or each of its parts, into new stripes. One
+//! metadata command then points the version at the new stripes, so clients see no change. An
+//! interrupted copy leaves only garbage. It is safe for two gateways to restripe the same group.
 //!
 //! SSE-C objects are not restriped. Ciphertext is bound to its stripe, and the gateway lacks the
 //! key to re-encrypt it.
@@ -43,18 +43,19 @@ use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The next pass over a metadata group normally starts after a day. If a pass restriped any
-/// version, or failed on any, that delay is divided by this number. The next pass then retries the
-/// failures, and covers uploads that were in progress.
+/// version, or failed on any, that delay is divided by this number. The earlier start lets the next
+/// pass retry the failures, and cover uploads that were still in progress.
 const RETRY_DAY_DIVISOR: u32 = 24;
-/// A metadata group keeps a count of its stripes for each shape. Stripes that predate those counts
-/// are added by `CountShapes` commands, this many per command.
+/// A metadata group counts its stripes per shape. Stripes that were written before it kept those
+/// counts are added by `CountShapes` commands. This is the number of stripes that one command adds.
 const STRIPES_PER_COUNT_COMMAND: u32 = 512;
 /// Versions listed per query.
 const VERSIONS_PER_PAGE: u32 = 128;
-/// Small objects are copied concurrently, so that they share stripes.
+/// Maximum number of small objects that are copied concurrently. Concurrent copies let them share
+/// stripes.
 const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
-/// Restriping runs only while the free space exceeds the total capacity divided by this number. The
-/// space is needed because the old stripes are retained until the next metadata backup. `tenfour
+/// Restriping runs only while the free space exceeds the total capacity divided by this number. It
+/// needs the space because the old stripes are retained until the next metadata backup. `tenfour
 /// status` warns of low space at the same threshold.
 const MIN_FREE_DIVISOR: u64 = 5;
 
@@ -142,8 +143,8 @@ impl Gateway {
     }
 
     /// Restripes the metadata group if a pass is due and the group has stripes wider than `shape`.
-    /// `next_pass_at` is `None` on the first call for a shape. That call first makes the group
-    /// finish counting its stripes by shape.
+    /// `next_pass_at` is `None` on the first call for a shape. In that case, the group first
+    /// finishes counting its stripes by shape.
     async fn restripe_if_due(
         &self,
         group_id: MetaGroupId,
@@ -201,9 +202,9 @@ impl Gateway {
 
     /// Sends `CountShapes` commands until the metadata group has counted all its stripes.
     ///
-    /// The `Shapes` query already succeeds when a few stripes are left, because it counts those on
-    /// the fly. One more command is therefore sent after the query first succeeds, to complete the
-    /// stored counts.
+    /// The `Shapes` query succeeds even if a few stripes are still uncounted, because it counts
+    /// those on the fly. One more command is therefore sent after the query first succeeds, to
+    /// complete the stored counts.
     async fn finish_counting_shapes(
         &self,
         group_id: MetaGroupId,
@@ -554,7 +555,7 @@ impl ObjectSource for RestripeSource {
         self.relay.wants_crc64()
     }
 
-    /// Returns true only to skip the MD5 computation: the object keeps its existing ETag.
+    /// Returns true only to skip the MD5 computation. The object keeps its existing ETag.
     fn needs_random_etag(&self) -> bool {
         true
     }

@@ -1,6 +1,6 @@
-//! A pool of ordinary (not RDMA-registered) buffers for plaintext, used before encryption and after
-//! decryption. Buffers are reused because new memory must be faulted in and zeroed, which can cost
-//! half as much as the encryption.
+//! A pool of ordinary (not RDMA-registered) buffers, which hold plaintext before encryption and
+//! after decryption. Buffers are reused because new memory must be faulted in and zeroed. That can
+//! cost half as much as the encryption itself.
 //!
 //! Invariant: a buffer exposes only the bytes that its current owner has marked as filled, because
 //! the rest may be another request's data.

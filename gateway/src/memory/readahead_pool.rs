@@ -1,7 +1,7 @@
 //! Holds the data that readers (GET requests) have read ahead, until their clients are ready for
-//! it. Under memory pressure the oldest entry is evicted, and its reader fetches the data again
-//! when the client resumes. Slow or paused clients therefore cannot starve other requests of
-//! memory.
+//! it. Each reader's data is one entry. Under memory pressure the oldest entry is evicted, and its
+//! reader fetches the data again when the client resumes. Slow or paused clients therefore cannot
+//! starve other requests of memory.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

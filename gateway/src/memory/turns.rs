@@ -1,8 +1,8 @@
 //! A lock that serves users round-robin (stochastic fair queueing).
 //!
 //! Each user is hashed to one of a fixed number of queues, called *flows*. Two users may share a
-//! flow. A request first takes the lock of its flow, and only then queues for the shared lock. Each
-//! flow lock thus lets only one request queue for the shared lock, no matter how many requests a
+//! flow. A request first takes the lock of its flow, and only then queues for the shared lock. Only
+//! one request per flow lock can therefore wait for the shared lock, no matter how many requests a
 //! user sends.
 //!
 //! A flow has separate locks for small and large requests, so a user's small requests do not queue

@@ -27,19 +27,20 @@ pub(crate) struct CreditPool {
 #[derive(Default)]
 struct CreditTable {
     credits_by_node: HashMap<NodeId, NodeCredits>,
-    /// Requests that are waiting for credits. Each stripe being written adds at most one.
+    /// Requests that are waiting for credits. Each stripe that is being written has at most one
+    /// request here.
     queue: WaitQueue<oneshot::Sender<Vec<Credit>>>,
 }
 
 struct NodeCredits {
     connection_state: ConnectionState,
-    /// Number of slots that the node granted on its most recent connection.
+    /// Number of slots that the node offered on its most recent connection.
     slot_count: usize,
     /// The number and remote memory address of each free slot.
     ///
-    /// Slots are used in FIFO order, for compatibility with nodes that run an older release. Those
-    /// nodes revoke access to a slot that is unused for 7 days, and close the connection if the
-    /// slot is then written to. Rotating through the slots prevents this, as long as every slot
+    /// Slots are used in FIFO order, for compatibility with nodes that run an older release. Such a
+    /// node revokes access to a slot that has been unused for 7 days. It then closes the connection
+    /// if the slot is written to. Rotating through the slots prevents this, as long as every slot
     /// gets written within those 7 days.
     free_slots: VecDeque<(u16, Remote)>,
 }
@@ -73,9 +74,9 @@ pub(crate) struct Credit {
 pub(crate) struct NodeUnavailable;
 
 impl CreditPool {
-    /// Waits until it can take one credit per entry of `nodes`, all at once. Returns the credits in
-    /// the order of `nodes`, which must not be empty and may repeat a node. Dropping the future
-    /// removes the request from the queue.
+    /// Waits until it can take one credit per entry of `nodes`, all at once. `nodes` must not be
+    /// empty, and may repeat a node. The credits are returned in the same order. Dropping the
+    /// future removes the request from the queue.
     pub(crate) async fn acquire_all(
         self: &Arc<Self>,
         nodes: &[NodeId],
@@ -111,7 +112,7 @@ impl CreditPool {
         receiver.await.map_err(|_| NodeUnavailable)
     }
 
-    /// Returns the total number of slots that a node has granted.
+    /// Returns the total number of staging slots that a node offers to this gateway.
     pub(crate) fn slot_count(&self, node: NodeId) -> usize {
         self.table
             .lock()
@@ -263,7 +264,7 @@ impl Drop for QueueGuard<'_> {
     }
 }
 
-/// Sends credits to their waiters. Must be called without the table's lock: if a waiter is gone,
+/// Sends credits to their waiters. The caller must not hold the table's lock. If a waiter is gone,
 /// its credits are dropped, and dropping a credit takes that lock.
 fn deliver_credits(grants: Vec<CreditGrant>) {
     for (sender, credits) in grants {
@@ -300,7 +301,7 @@ impl CreditTable {
     }
 
     /// Returns whether each node has at least as many slots as requested, free or not. After a
-    /// reconnect, a node may grant fewer slots than before.
+    /// reconnect, a node may offer fewer slots than before.
     fn has_enough_total_slots(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
             let requested_slot_count = nodes.iter().filter(|other| *other == node).count();
@@ -396,7 +397,7 @@ mod tests {
     use std::task::Poll;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Domain, DomainConfig, Endpoint};
 
-    /// Connects a node that grants `slot_count` slots.
+    /// Connects a node that offers `slot_count` slots.
     async fn connect_node(
         credit_pool: &Arc<CreditPool>,
         node_id: u32,

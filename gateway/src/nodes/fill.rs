@@ -4,8 +4,8 @@
 //! Disks are assigned to placement groups in proportion to their weight. They still fill unevenly,
 //! because weights are rounded to whole GiB, placement is random, and a disk may hold other data.
 //!
-//! Placement avoids only disks that are clearly fuller than average. If it avoided more, a few
-//! placement groups would get all the load.
+//! Placement avoids only disks that are clearly fuller than average. If it avoided more disks, a
+//! few placement groups would get all the load.
 
 use super::NodeRegistry;
 use std::collections::HashMap;
@@ -18,8 +18,8 @@ use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, Scaled};
 use tokio::time::{sleep, timeout};
 
-/// Maximum interval between refreshes. It is long because each response lists every disk in the
-/// cluster.
+/// Maximum interval between refreshes of the fill levels. It is long because each response from the
+/// metadata service lists every disk in the cluster.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between refreshes. A disk that rejects a write as full triggers an early
 /// refresh.
@@ -77,8 +77,8 @@ impl DiskFillLevels {
         }
     }
 
-    /// Returns a disk's free space in fill units. The result is at least 1, because 0 would exclude
-    /// the disk from placement. A disk that was reported as full may have space by now.
+    /// Returns a disk's free space in fill units. The result is at least 1, because a disk that was
+    /// reported as full may have space by now. A result of 0 would exclude the disk from placement.
     pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
         self.free_units
             .get(&disk)

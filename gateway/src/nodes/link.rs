@@ -5,9 +5,10 @@
 //! node write a chunk directly into a client's memory. The caller labels each of these requests
 //! with a number (its *tag*), which is returned with the response.
 //!
-//! A fetch holds a *grant*, which lets the node write to a buffer on the gateway. The request stays
-//! registered until its response arrives, even if the caller has given up. Removing it earlier
-//! would revoke the grant, and a late write by the node would then break the whole connection.
+//! A fetch holds a *grant*, which lets the node write to a buffer on the gateway. The fetch stays
+//! in the request table until its response arrives, even if the caller has given up. Removing it
+//! earlier would revoke the grant, and a late write by the node would then break the whole
+//! connection.
 
 mod deliveries;
 
@@ -62,8 +63,8 @@ pub(crate) struct StoreResponse {
     pub(crate) result: Result<StoreAck, NodeError>,
 }
 
-/// The response to a fetch: the memory that the node wrote to, and the block checksums with which
-/// to verify it.
+/// The response to a fetch. On success, it holds the memory that the node wrote to, and the block
+/// checksums with which to verify that memory.
 pub(crate) struct FetchResponse {
     pub(crate) tag: usize,
     pub(crate) result: Result<(Grant, ShardChecksums), NodeError>,
@@ -91,7 +92,7 @@ struct RequestTable {
     deliveries_by_id: HashMap<u32, PendingDelivery>,
     last_request_id: u32,
     lateness_tracker: OutstandingRequests,
-    /// Time of the last request other than a probe.
+    /// Time of the last request other than a liveness probe.
     last_used_at: Instant,
     is_probe_outstanding: bool,
     is_closed: bool,
@@ -102,7 +103,7 @@ struct PendingStore {
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     sent_at: Instant,
-    /// The completion handle of the RDMA write. It is held but never awaited: the node's response
+    /// The completion handle of the RDMA write. It is held but never awaited. The node's response
     /// also proves that the write has completed, and waiting only for the response is cheaper.
     _completion: Option<Completion<()>>,
 }
@@ -146,7 +147,7 @@ pub(super) enum ResponseLatency {
 
 impl Link {
     /// `slot_count` is the number of staging slots (buffers for incoming shards) that the node
-    /// granted.
+    /// offers on this connection.
     pub(super) fn new(node_id: NodeId, connection: Connection, slot_count: usize) -> Self {
         let request_table = RequestTable {
             stores_by_slot: HashMap::new(),
@@ -331,7 +332,7 @@ impl Link {
     }
 
     /// Asks the node to write the ranges consecutively into `buffer`. Their total size must equal
-    /// the buffer's. The caller must verify the data.
+    /// the buffer's length. The caller must verify the data.
     pub(crate) fn send_fetch_many(
         &self,
         ranges: Vec<BlockRange>,
@@ -353,8 +354,8 @@ impl Link {
     }
 
     /// Grants the node write access to the first `bytes` bytes of `buffer`. The grant has no
-    /// deadline: a disk may hang for any length of time, and the node writes the data once the disk
-    /// recovers.
+    /// deadline, because a disk may hang for any length of time. The node writes the data once the
+    /// disk recovers.
     fn grant_write(&self, buffer: Buffer, bytes: usize) -> Result<Grant, NodeError> {
         let grant = self
             .connection
@@ -540,8 +541,8 @@ impl Link {
         ResponseLatency::Other
     }
 
-    /// Fault injection: releases a fetch and its memory before the node has responded. Tests enable
-    /// this deliberate bug to check that it is detected.
+    /// Releases a fetch and its memory before the node has responded. This is a deliberate bug,
+    /// which tests enable to check that they detect it.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let is_matching_fetch = |pending: &mut PendingRequest| match &pending.recipient {
             ResponseRecipient::Fetch {

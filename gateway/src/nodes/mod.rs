@@ -2,13 +2,16 @@
 //! background, and tracks which nodes are disconnected, late or full. Shard placement is not
 //! decided here.
 //!
-//! A *store* is a shard write, and a *fetch* is a shard read. A node or disk is *late* if its
-//! responses are overdue. A *staging slot* is a buffer on a node that receives one shard, and a
-//! *credit* is the right to write to one. In a large cluster, an unused node is *dormant*: it is
-//! connected only on demand.
+//! Terms:
 //!
-//! This view is independent of the cluster map. While this gateway has no connection to a node that
-//! is not dormant, it treats the node as unavailable even if the map shows it as up.
+//! - A *store* is a shard write, and a *fetch* is a shard read.
+//! - A node or disk is *late* if its responses are overdue.
+//! - A *staging slot* is a buffer on a node that receives one shard. A *credit* is the right to
+//!   write to one.
+//! - A *dormant* node is connected only on demand. Unused nodes are dormant in a large cluster.
+//!
+//! This view is independent of the cluster map. The gateway treats a node as unavailable if it is
+//! neither connected nor dormant, even if the map shows it as up.
 
 mod credits;
 mod dormancy;
@@ -90,10 +93,11 @@ struct HealthSnapshot {
 }
 
 impl HealthView {
-    /// Whether the disk's node is connected, and neither the node nor the disk is late.
+    /// Whether the disk's node is connected or dormant, and neither the node nor the disk is late.
     ///
-    /// Lateness is ignored if too many nodes are slow: more than `PARITY_SHARDS`, and more than a
-    /// third of the connected nodes. The cause is then probably this gateway or the network.
+    /// Lateness is ignored if too many nodes are slow, because the cause is then probably this
+    /// gateway or the network. Too many means more than `PARITY_SHARDS`, and also more than a third
+    /// of the connected nodes.
     pub(crate) fn is_ready(&self, node: NodeId, disk: DiskId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
@@ -132,7 +136,7 @@ pub(crate) struct NodesState {
     domain: Domain,
     credit_pool: Arc<CreditPool>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
-    /// Number of dormant peers.
+    /// Number of dormant or waking nodes.
     dormant_count: Arc<AtomicUsize>,
     /// The cached health views for writes (index 0) and reads (index 1), each with the time at
     /// which it was computed.
@@ -278,8 +282,8 @@ impl NodeRegistry {
     /// Like `link_or_wake`, but if the node is dormant, waits for the connection attempt to finish.
     pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peer: Arc<Peer> = Arc::clone(self.state.peers.read().get(&node)?);
-        // Allow three timeouts: one for an unresponsive endpoint, one to connect to the next, and
-        // one to receive the node's staging slots.
+        // Allow time for three steps: timing out on an unresponsive endpoint, connecting to the
+        // next endpoint, and receiving the node's staging slots.
         let deadline = Instant::now() + 3 * CONNECT_TIMEOUT.scaled();
         while peer.dormancy().is_dormant_or_waking() && Instant::now() < deadline {
             peer.dormancy().wake();
@@ -297,8 +301,8 @@ impl NodeRegistry {
     }
 
     /// Returns the health view for choosing a substitute disk when a shard write fails or is
-    /// overdue. By then, healthy nodes have acknowledged their shards of the stripe, so a node
-    /// counts as late after only half the hedge delay.
+    /// overdue. By that time, healthy nodes have acknowledged their shards of the stripe. A node
+    /// therefore counts as late after only half the hedge delay.
     pub(crate) fn view_for_substitutes(&self) -> HealthView {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }

@@ -39,7 +39,7 @@ pub(super) struct Lateness {
 
 impl OutstandingRequests {
     /// `staging_slot_count` is the number of staging slots (buffers for incoming shards) that the
-    /// node granted.
+    /// node offers to this gateway.
     pub(super) fn new(staging_slot_count: usize) -> Self {
         Self {
             staging_slot_count,

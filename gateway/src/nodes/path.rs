@@ -1,7 +1,9 @@
-//! Chooses which of a storage node's endpoints to use: the first reachable one in the node's order
-//! of preference. A *provider* is a transport, such as verbs or TCP. Several endpoints of the same
-//! provider are on different network paths, such as different NICs. Connections are spread over
-//! those paths, and fail over between them.
+//! Chooses which of a storage node's endpoints to use. The gateway takes the first reachable one in
+//! the node's order of preference.
+//!
+//! A *provider* is a transport, such as verbs or TCP. If a node has several endpoints of the same
+//! provider, they are on different network paths, such as different NICs. Connections are spread
+//! over those paths, and fail over between them.
 //!
 //! An unreachable address must not delay the connection to a node that is reachable at another
 //! address:
@@ -25,7 +27,8 @@ const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
 /// Timeout of the first attempt at an endpoint, if the same provider has another endpoint to try.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Short timeout for an endpoint that failed recently. It applies if the last connection used
-/// another endpoint of the same provider, because the node is more likely to come back there.
+/// another endpoint of the same provider. The node is more likely to become reachable at that other
+/// endpoint.
 const FAILED_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const FAILED_ENDPOINTS_MAX: usize = 16;
@@ -145,9 +148,10 @@ impl EndpointSelector {
 
     /// Orders the endpoints for connection attempts. Endpoints that failed recently come last.
     ///
-    /// An endpoint whose established connection broke is a special case. It comes after its
-    /// provider's other endpoints, but before less preferred providers. Once a reconnection to it
-    /// has failed too, it moves to the failed endpoints, ahead of the others of its provider.
+    /// An endpoint whose established connection broke is a special case. It comes after the other
+    /// endpoints of its provider, but before the endpoints of less preferred providers. If a
+    /// reconnection to it fails too, it is ordered with the failed endpoints. Among those, it is
+    /// the first of its provider.
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken_endpoint = self.recently_broken_endpoint();
         let is_broken = |endpoint: &Endpoint| {
@@ -276,8 +280,8 @@ impl EndpointSelector {
         usable_endpoints
     }
 
-    /// Opens a second connection to `current_endpoint`. Returns it only if the node grants it more
-    /// than `slot_count` staging slots.
+    /// Opens a second connection to `current_endpoint`. Returns the connection only if the node
+    /// grants more than `slot_count` staging slots on it.
     pub(super) async fn connect_with_more_slots(
         current_endpoint: &Endpoint,
         slot_count: usize,

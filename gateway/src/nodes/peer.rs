@@ -1,11 +1,11 @@
 //! A `Peer` keeps one storage node connected for as long as the node is in the cluster map. It
 //! connects, dispatches responses and reconnects.
 //!
-//! On each connection, the node grants *staging slots*: buffers that each receive one shard. A
-//! *credit* is the right to write to one of them.
+//! On each connection, the node grants *staging slots*, which are buffers that each receive one
+//! shard. A *credit* is the right to write to one of them.
 //!
-//! In a large cluster, an unused node is *dormant*: it stays disconnected until a request needs it
-//! ([`Dormancy`]).
+//! In a large cluster, an unused node is *dormant*, which means that it stays disconnected until a
+//! request needs it ([`Dormancy`]).
 
 use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
@@ -32,7 +32,8 @@ const DORMANT_POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// Initial and maximum delay of the exponential reconnect backoff.
 const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(640));
-/// Poll interval and timeout for draining a replaced connection.
+/// Poll interval and timeout for draining a replaced connection, that is, for waiting until its
+/// outstanding requests finish.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks that a connection still responds. It is also the time that a node has to
@@ -124,8 +125,8 @@ impl Peer {
     }
 }
 
-/// A copy of the shared state that a peer's task needs. Between connections the task holds only a
-/// weak reference to that state, so the task ends once the gateway has been dropped.
+/// A copy of the parts of `NodesState` that a peer's task needs. Between connections, the task
+/// holds only a weak reference to `NodesState`, so the task ends once the gateway has been dropped.
 struct PeerContext {
     domain: Domain,
     credit_pool: Arc<CreditPool>,
@@ -363,8 +364,8 @@ async fn make_dormant_when_unused(
     }
 }
 
-/// Whether to request more staging slots at poll number `poll_count`, counted from 1. The gap
-/// between requests doubles until it reaches `SLOT_REQUEST_BACKOFF_MAX` polls.
+/// Whether to request more staging slots at the poll numbered `poll_count`, counting from 1. The
+/// gap between requests doubles until it reaches `SLOT_REQUEST_BACKOFF_MAX` polls.
 fn should_request_slots(poll_count: u64) -> bool {
     poll_count.is_power_of_two() || poll_count.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }

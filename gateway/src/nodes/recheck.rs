@@ -3,8 +3,8 @@
 //! repair it.
 //!
 //! To bound the work, suspect shards are queued and reported in batches, with a pause after each
-//! batch. A batch makes one request per node, and lists each shard once. Shards that do not fit in
-//! the queue are skipped; a later read or scrub finds them again.
+//! batch. A batch makes one request per node, and lists each shard once. If the queue is full,
+//! further shards are skipped. A later read or scrub finds them again.
 
 use super::NodeRegistry;
 use futures::future::join_all;
@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 /// Capacity of the queue of suspect shards, equal to the maximum number of shards in one request.
 pub(super) const SUSPECT_SHARDS_MAX: usize = 256;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a node's response. The response is only logged: a node that takes longer
-/// still finishes the check and records its findings.
+/// How long to wait for a node's response. The response is used only for logging. A node that takes
+/// longer still finishes the check and records its findings.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A shard that arrived damaged, and the node that sent it.

@@ -1,5 +1,5 @@
-//! Remembers which disks recently rejected a shard, and why. Writes skip full disks. They use
-//! out-of-service disks only as a last resort.
+//! Remembers which disks recently rejected a shard write, and why. Later writes skip full disks,
+//! and use out-of-service disks only as a last resort.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};

@@ -1,4 +1,5 @@
-//! Decides when the next batch of small objects is written. Pure logic, with no clock and no tasks.
+//! Decides when the next batch of small objects is written. This module is pure logic. It reads no
+//! clock and spawns no tasks.
 //!
 //! A batch costs about the same regardless of its size. For each metadata group, it takes 14 shard
 //! writes, 14 fsyncs and a Raft log entry. A few full batches are therefore better than many small
@@ -6,11 +7,11 @@
 //!
 //! If no batch is in flight, an object is written immediately. Otherwise the object waits until all
 //! objects of the batch in flight are committed. It stops waiting if that batch takes more than
-//! [`LATE_FACTOR`] times the typical latency.
+//! [`LATE_FACTOR`] times the typical batch latency.
 //!
 //! When a batch finishes, its clients tend to send their next objects at the same time. The next
-//! batch therefore waits (lingers) for as many new objects as the finished batch held. It lingers
-//! no longer than the batch latency divided by [`LINGER_DIVISOR`].
+//! batch therefore lingers, which means that it waits for as many new objects as the finished batch
+//! held. It lingers for at most the batch latency divided by [`LINGER_DIVISOR`].
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -45,8 +46,8 @@ impl Default for BatchTimer {
 }
 
 impl BatchTimer {
-    /// Returns the deadline for writing the `pending_count` pending objects, or `None` if they
-    /// should be written now. Call this again when a batch finishes or more objects arrive.
+    /// Returns the deadline for writing the objects that are pending, or `None` if they should be
+    /// written now. Call this again when a batch finishes or more objects arrive.
     pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch_in_flight, self.linger_target) {
             (Some((_, started_at)), _) => {

@@ -16,9 +16,10 @@ pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
 /// If all objects are tiny, a shard-aligned layout may use up to this many times the disk space of
 /// a contiguous layout.
 const TINY_ALIGNED_SPACE_FACTOR_MAX: usize = 2;
-/// If any object is not tiny, the padding of a shard-aligned layout is limited to 1/N of the
-/// encoded size (objects plus parity). A 10+4 stripe then takes at most 1.5 times the objects'
-/// size. More padding would cost more than reading such an object from two nodes.
+/// If any object is not tiny, the padding of a shard-aligned layout is limited to the encoded size
+/// divided by this number. The encoded size covers the objects and their parity. A 10+4 stripe then
+/// takes at most 1.5 times the objects' size. More padding would cost more than reading such an
+/// object from two nodes.
 const NON_TINY_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
@@ -35,8 +36,8 @@ pub(super) struct PackLayout {
 /// A single object gets the shape from `allowed_shapes` that takes the least disk space.
 ///
 /// Several objects get a shard-aligned layout if it needs little padding, and takes no more space
-/// than separate stripes would. Otherwise they get a contiguous layout, in which a GET reads from
-/// one more node for each shard boundary that the object crosses.
+/// than separate stripes would. Otherwise they get a contiguous layout. A GET then reads from one
+/// more node for each shard boundary that the object crosses.
 pub(super) fn plan_layout(
     object_lengths: &[usize],
     allowed_shapes: &RangeInclusive<Shape>,

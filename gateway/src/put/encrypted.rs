@@ -1,4 +1,5 @@
-//! Fills a stripe of an encrypted object, one package (unit of encryption) at a time.
+//! Fills a stripe of an encrypted object, one package at a time. A package is the unit of
+//! encryption, like a TLS record.
 //!
 //! Each package is received into ordinary memory and hashed there. Only its ciphertext is written
 //! to the stripe.

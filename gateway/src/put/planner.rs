@@ -2,7 +2,7 @@
 //!
 //! A stripe is normally as long as possible, and holds RDMA-registered memory while it waits for
 //! the client's data. When memory is scarce, a stripe that is not full after a grace period is *cut
-//! short*: it is written with the data received so far. The next stripe is then sized to the amount
+//! short*. It is then written with the data received so far. The next stripe is sized to the amount
 //! that the client can send within one grace period. Slow clients therefore hold little memory, and
 //! no client has to be rejected for being slow.
 
@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout};
 /// Minimum planned length of a stripe when memory is scarce, in bytes. A stripe of this length is
 /// never cut short.
 const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
-/// Maximum number of stripes per request that are cut short. The limit is needed because all of a
-/// request's stripe rows must fit into one metadata command.
+/// Maximum number of stripes per request that are cut short. The limit is needed because the
+/// metadata rows of all the request's stripes must fit into one metadata command.
 const SHORT_STRIPES_MAX: usize = 256;
 /// Interval at which memory pressure is checked while a client is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -104,8 +104,8 @@ impl StripePlanner {
         self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
-    /// Waits for more data from the client, and returns whether the stripe must be cut short
-    /// instead. It must be if the grace period has passed and memory is scarce.
+    /// Waits for more data from the client, and returns false once it arrives. Returns true instead
+    /// if the stripe must be cut short, because the grace period has passed and memory is scarce.
     pub(super) async fn wait_for_data_or_end_early(
         &self,
         memory: &MemoryAllocator,
@@ -126,8 +126,8 @@ impl StripePlanner {
         }
     }
 
-    /// Fills a stripe from the source, until the stripe is full or is cut short, or the source
-    /// ends.
+    /// Fills a stripe from the source. Stops when the stripe is full, when it is cut short, or when
+    /// the source ends.
     pub(super) async fn fill_stripe(
         &mut self,
         memory: &MemoryAllocator,
@@ -164,8 +164,8 @@ impl StripePlanner {
         Ok(builder)
     }
 
-    /// Records that `bytes` of the object were received into a stripe in `elapsed`, and updates the
-    /// estimate of the client's rate.
+    /// Records that `bytes` of the object were received into a stripe, which took `elapsed`. Also
+    /// updates the estimate of the client's rate.
     pub(super) fn record_received(
         &mut self,
         bytes: usize,

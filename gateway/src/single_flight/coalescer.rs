@@ -48,8 +48,8 @@ struct SharedQuery<K: Hash + Eq, A> {
     response_future: SharedResponseFuture<A>,
 }
 
-/// Permission to have one query in flight. When it is dropped, it passes to the waiting shared
-/// query, if there is one.
+/// Permission to have one query in flight. A dropped permit passes to the waiting shared query, if
+/// there is one.
 struct QueryPermit<K: Hash + Eq, A> {
     coalescer: Arc<Coalescer<K, A>>,
     key: Arc<K>,
@@ -168,7 +168,7 @@ impl<K: Hash + Eq, A> Drop for QueryPermit<K, A> {
             next_query
         };
         // Send the permit outside the lock. If all waiting callers are gone, the permit is dropped
-        // immediately, which takes the lock again.
+        // immediately, and this `drop` runs again and takes the lock.
         if let Some(SharedQuery {
             permit_sender,
             response_future,
@@ -276,13 +276,13 @@ mod tests {
         );
     }
 
-    /// Each task increments a shared counter (`register`), and then reads it through the coalescer.
-    /// The read must never miss that task's own write.
+    /// Each task increments a shared counter, and then reads it through the coalescer. The read
+    /// must always include that task's own increment.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn responses_are_never_stale() {
         let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
         let read_register = |register: Arc<AtomicU64>| async move {
-            // Read before yielding, so that the response is as stale as it can legally be.
+            // Read before yielding, so that the response is as stale as linearizability allows.
             let value_read = register.load(Ordering::SeqCst);
             for _ in 0..value_read % 7 {
                 yield_now().await;

@@ -80,8 +80,8 @@ impl SingleFlight {
         }
     }
 
-    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects the state
-    /// at some point after this call started.
+    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects the
+    /// metadata at some point after this call started.
     pub(crate) async fn query(
         &self,
         lease: &Lease,

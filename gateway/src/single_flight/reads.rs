@@ -32,8 +32,8 @@ pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
     started_by_other_reader: bool,
     /// Set if this reader may retry the read after a failure. A shared read can fail for reasons
-    /// that do not apply to this reader. For example, the read's timeout starts when any reader
-    /// first awaits it, which may be long before this reader does.
+    /// that do not apply to this reader. For example, another reader may have started the read's
+    /// timeout long ago, by awaiting the read first.
     retry_spec: Option<ReadSpec>,
     has_retried: bool,
     /// When this reader first awaited the read.
@@ -53,9 +53,9 @@ struct ReadSpec {
 impl SharedRead {
     /// Joins an in-flight read of the same range, or creates a new read.
     ///
-    /// If `may_wait_for_resources` is true, a new read starts when it is first awaited. If it is
-    /// false, the read is a read-ahead and starts now. Returns `None` if a read-ahead would have to
-    /// wait for memory or connections.
+    /// If `may_wait_for_resources` is true, a new read starts when it is first awaited. Otherwise
+    /// the new read is a read-ahead, which starts immediately. Returns `None` if a read-ahead would
+    /// have to wait for memory or connections.
     pub(super) async fn join_or_start(
         in_flight_reads: &Arc<InFlightReads>,
         gateway_state: &Arc<GatewayState>,
@@ -82,8 +82,8 @@ impl SharedRead {
         }
         let started_gather: Option<Gather> = match may_wait_for_resources {
             true => None,
-            // Skip a read-ahead while the stripe's nodes are still being connected. The reader has
-            // other data to send in the meantime.
+            // Skip a read-ahead while the gateway is still connecting to the stripe's nodes. The
+            // reader has other data to send to its client in the meantime.
             false
                 if !gateway_state
                     .nodes
@@ -104,9 +104,9 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Let this reader retry a read-ahead, because it can time out before this reader awaits it.
-        // That happens if another reader joins it, starts the timeout by awaiting it, and then
-        // disconnects.
+        // Allow this reader to retry its own read-ahead. Another reader may join the read, start
+        // its timeout by awaiting it, and then disconnect. The read can then time out before this
+        // reader awaits it.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
@@ -163,8 +163,8 @@ impl ReadSpec {
             .and_then(WeakShared::upgrade)
     }
 
-    /// Creates a read and registers it, so that other readers can join it. If `started_gather` is
-    /// set, the read continues it instead of starting a new `Gather`.
+    /// Creates a read and registers it, so that other readers can join it. The read uses
+    /// `started_gather` if it is set, and otherwise starts a new `Gather`.
     fn start_and_register(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (gateway_state, registration) = (

@@ -9,9 +9,9 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::{StripeId, StripeRow};
 use tokio::task::yield_now;
 
-/// Number of bytes of each shard that one step encodes. It is a multiple of the checksum block
-/// size. One step's 14 chunks together exceed a core's private cache, so the codec still uses
-/// non-temporal stores, as it would for a whole stripe.
+/// Number of bytes of each shard that one step encodes. Must be a multiple of the checksum block
+/// size. The chunks of all 14 shards together must exceed a core's private cache, so that the codec
+/// uses non-temporal stores, as it would for a whole stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
 type StripeChecksums = Box<[BlockSums; TOTAL_SHARDS]>;

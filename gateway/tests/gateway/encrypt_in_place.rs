@@ -97,9 +97,9 @@ impl EncryptionFixture {
             .unwrap()
     }
 
-    /// Sends a GET request, and returns a snapshot of the response: its headers and a hash of its
-    /// body. The encryption header is left out of the snapshot; the returned flag says whether it
-    /// was present.
+    /// Sends a GET request. Returns a snapshot of the response, and whether the object is
+    /// encrypted. The snapshot holds a hash of the body, and the headers except `SSE_HEADER` and
+    /// those that vary per request.
     async fn snapshot_get_response(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
             .send_ok(
@@ -409,8 +409,8 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
         .await
         .unwrap();
     let opened_object = gateway.get(&AllowAll, &key, ReadRange::All).await.unwrap();
-    // A segment is the location of part of the object's data in a stripe. A reader queries the
-    // segments when it needs more of them, or when it resumes after a pause.
+    // A segment says where in a stripe a range of the object's data is stored. An open reader
+    // queries more segments as it advances, and when it resumes after a pause.
     let query_segments = async || {
         let (version_command_id, range) = (opened_object.manifest.version, (0, u64::MAX));
         let make_query = |bucket: &AuthorizedBucket| {

@@ -60,8 +60,8 @@ impl EventProducer {
 struct MockNats {
     denies_publish: bool,
     allows_subscribe: bool,
-    /// The acknowledgement that the server sends for each JetStream publish. A JetStream publish is
-    /// one with a reply subject.
+    /// The acknowledgement that the server sends when a `PUB` has a reply subject, as a JetStream
+    /// publish does.
     jetstream_ack: &'static str,
     published_payloads: Vec<String>,
     /// Incrementing this marks all existing connections as stale. The server closes a stale
@@ -304,7 +304,7 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedMockState<MockKafka>) -
 }
 
 /// Starts two mock brokers, and returns their state, their ports and a producer. The first broker
-/// leads the topic's only partition.
+/// is the leader of the topic's only partition.
 async fn start_kafka() -> (SharedMockState<MockKafka>, [u16; 2], EventProducer) {
     let state = SharedMockState::<MockKafka>::default();
     let socket_addresses = [

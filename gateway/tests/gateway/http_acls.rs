@@ -1,4 +1,5 @@
-//! Tests ACLs and the defaults of new buckets against a real cluster.
+//! Tests ACLs, and the default ownership and public access settings of new buckets, against a real
+//! cluster.
 
 use crate::support::client::TestRequest;
 use crate::support::front::spawn_http_server;

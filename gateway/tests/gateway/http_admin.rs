@@ -191,8 +191,8 @@ async fn viewing_cluster_and_draining_node_require_separate_permissions() {
         3
     ));
 
-    // Even with the permission, a drain without `force` is rejected with a warning about its cost.
-    // With `force`, the drain succeeds.
+    // Even with the permission, a drain without `force` is rejected, with a warning that the drain
+    // would be costly. With `force`, the drain succeeds.
     allow_alice_only(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         send_admin_expecting_error(address, ALICE_CREDENTIALS, "GET", "cluster", "")

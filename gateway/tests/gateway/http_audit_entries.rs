@@ -1,5 +1,6 @@
 //! Tests that the audit log names every object that a request touches. If a request needs several
-//! permissions, the log must show the IAM action of the operation itself.
+//! permissions, the log must show its main IAM action, such as `s3:PutObject` for a PUT that also
+//! sets tags.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;

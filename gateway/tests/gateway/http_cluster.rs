@@ -186,8 +186,9 @@ async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // The memory pool holds only two full stripes, plus the few buffers that the gateway reserves
-    // at startup. A client may stall for much longer than `memory_timeout`. Other requests
-    // therefore fail unless the stalled uploads release their memory.
+    // at startup. The gateway lets a client stall for much longer than other requests wait for
+    // memory (`memory_timeout`). Those requests therefore fail unless the stalled uploads release
+    // their memory.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.start_gateway_with(config).await;

@@ -1,6 +1,6 @@
-//! S3 compatibility tests against a real cluster. They check requests in the form in which real
-//! clients send them. They also check every header and XML element in botocore's description of the
-//! S3 API (its service model).
+//! S3 compatibility tests against a real cluster. One test sends requests exactly as real clients
+//! do. The other covers every header and XML element in botocore's description of the S3 API (its
+//! service model).
 
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;

@@ -202,8 +202,8 @@ async fn stored_html_is_sandboxed() {
     );
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image"))
         .await;
-    // The console's listener does not support virtual-hosted-style requests, so `photos` in its
-    // host name must not be taken as a bucket name.
+    // The console's listener does not support virtual-hosted-style requests. It must not take
+    // `photos` in the `Host` header as a bucket name.
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001"))
         .await;
     console_server.stop().await;
@@ -420,7 +420,8 @@ async fn sign_in_works_with_identity_provider() {
     let [(authorization, token_form)] = &token_requests[..] else {
         panic!("expected one token exchange: {token_requests:?}")
     };
-    // RFC 6749 requires the client id and secret to be form-encoded before they are joined.
+    // RFC 6749 requires the client id and secret to be form-encoded before they are joined into the
+    // Basic credentials.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
         URL_SAFE_NO_PAD.encode(digest(&SHA256, token_form["code_verifier"].as_bytes())),

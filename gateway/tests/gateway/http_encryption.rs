@@ -30,8 +30,8 @@ const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE_HEADER: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
-/// The `KEY_*` constants are the JSON documents that describe the default KMS key in each of its
-/// states. A restricted key can be used only with explicit permission from a policy.
+/// The `KEY_*` constants are JSON documents that describe the default KMS key, one for each state.
+/// A restricted key can be used only if a policy explicitly allows it.
 const KEY_ENABLED: &str = r#"{"id":"default"}"#;
 const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;

@@ -85,7 +85,7 @@ impl MockWebhook {
     }
 }
 
-/// Extracts a string or number field from anywhere in a JSON text.
+/// Extracts the first string or number field with this name, at any nesting depth.
 fn json_field<'a>(json: &'a str, field_name: &str) -> &'a str {
     let rest = json
         .split_once(&format!("\"{field_name}\":"))
@@ -425,8 +425,8 @@ async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
         "InvalidArgument"
     );
 
-    // Each row has one pair for each of the two webhooks: a prefix filter, and a key that matches
-    // it. The key is URL-encoded, as it appears in events.
+    // Each row has two (prefix filter, matching key) pairs, one for each webhook. The key is
+    // URL-encoded, as it appears in events.
     for filters_and_keys in [
         [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],
         [("a+b", "a+b"), ("a%2Bb", "a%2Bb")],

@@ -366,9 +366,9 @@ async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
     let server = start_server_with_bucket().await;
-    // To skip a common prefix, the listing resumes after an internal key that is meant to sort
+    // To skip the common prefix `a/`, the listing resumes after a synthetic key that should sort
     // after every key with that prefix. The third key here ends in two U+10FFFF characters, so it
-    // sorts even later. The listing must still terminate.
+    // sorts after even that synthetic key. The listing must still terminate.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
         let create_response = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
@@ -644,8 +644,8 @@ async fn only_subdomains_of_configured_domain_are_treated_as_buckets() {
             "{host}"
         );
     }
-    // With a bucket in the host name, the health path is an object key for a signed request. An
-    // unsigned request still gets the health check.
+    // If the host name contains a bucket, a signed request for the health path reads an object with
+    // that key. An unsigned request still gets the health check.
     assert_eq!(
         send_to_host("GET", bucket_host, HEALTH_PATH).await.code(),
         "NoSuchKey"

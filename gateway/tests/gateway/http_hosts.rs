@@ -1,6 +1,6 @@
-//! Tests of virtual-hosted-style requests. If the host name is a subdomain of the configured
-//! domain, the bucket is taken from the host name. A virtual-hosted-style request to any other host
-//! must never be misread as path-style.
+//! Tests virtual-hosted-style requests, which put the bucket in the host name. They are served only
+//! for subdomains of the configured `domain`. On any other host they must fail, and must never be
+//! misread as path-style requests.
 
 use crate::support::client::{
     TestRequest, TestResponse, post_form_request, send_on_new_connection,
@@ -196,8 +196,8 @@ async fn other_hosts_use_path_style() {
             StatusCode::NO_CONTENT
         );
     }
-    // A virtual-hosted-style listing of a bucket that does not exist must fail. If it were misread
-    // as ListBuckets, the client would take the response for an empty bucket.
+    // A virtual-hosted-style listing of a missing bucket must fail. If the gateway misread it as
+    // ListBuckets, the client would conclude from the response that the bucket is empty.
     let list_response = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
     assert_eq!(
         list_response.code(),
@@ -397,9 +397,9 @@ async fn bucket_named_like_gateway_host_can_be_deleted_but_not_created_through_t
             .status,
         StatusCode::OK
     );
-    // A bucket named `gw1` makes `gw1.store.lan` look like a virtual-hosted-style host name. That
-    // is why creating it through that host was rejected above. It can still be created through
-    // another of the gateway's host names.
+    // Creating the bucket `gw1` through `gw1.store.lan` was rejected above, because that host would
+    // then look like a virtual-hosted-style name. The bucket can still be created through another
+    // of the gateway's host names.
     assert_eq!(
         send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")
             .await

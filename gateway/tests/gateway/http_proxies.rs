@@ -1,5 +1,5 @@
-//! Tests requests that come through a load balancer: policies and the audit log must see the right
-//! client address.
+//! Tests requests that come through a proxy, such as a load balancer. Policies and the audit log
+//! must see the original client's address.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;

@@ -62,8 +62,8 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         timeout(Duration::from_secs(60), wait_for_usage_count())
             .await
             .unwrap();
-        // The test only has to store the quota in the bucket's settings. A gateway divides it among
-        // the metadata groups when it first enforces the quota.
+        // Storing the quota in the bucket's settings is enough. The gateway divides the quota among
+        // the metadata groups when it first enforces it.
         let change = BucketChange::Document {
             name: Quota::BUCKET_DOCUMENT_NAME.to_owned(),
             text: Some(quota.to_string()),

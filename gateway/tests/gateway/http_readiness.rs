@@ -69,8 +69,8 @@ async fn readiness_probe_reports_why_gateway_cannot_serve() {
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
     wait_for_readiness(address, Some("only 1 of 3 nodes are reachable")).await;
-    // With three nodes, stripes have 8 data and 4 parity shards, so any two nodes hold the 8 shards
-    // that a read needs.
+    // With three nodes, a stripe has 8 data and 4 parity shards, 4 on each node. Any two nodes
+    // therefore hold the 8 shards that a read needs.
     cluster.start_node(1).await;
     wait_for_readiness(address, None).await;
     cluster.stop_metadata().await;

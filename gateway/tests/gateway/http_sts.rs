@@ -42,7 +42,8 @@ fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> Clust
     ClusterCommand::PutUser { user }
 }
 
-/// Replaces the secret from which session credentials are derived.
+/// Replaces the cluster-wide secret from which temporary credentials are derived. The new secret is
+/// `secret_byte`, repeated.
 async fn set_cluster_session_secret(cluster: &Cluster, config: &Config, secret_byte: u8) {
     let secret_document = (
         SESSION_SECRET_DOCUMENT.to_owned(),

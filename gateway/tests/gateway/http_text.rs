@@ -107,7 +107,7 @@ async fn non_ascii_file_names_round_trip() {
             .iter()
             .for_each(|(name, value)| assert_header(&get_response, name, value));
     }
-    // Normalising non-ASCII headers must not bypass signature verification.
+    // The gateway normalizes non-ASCII headers. That must not bypass signature verification.
     let wrong_secret_request = TestRequest::new("PUT", "/photos/k", (ALICE.0, "wrong"))
         .header("content-disposition", NON_ASCII_DISPOSITION);
     assert_eq!(

@@ -106,7 +106,9 @@ async fn versioning_matches_s3_for_boto3() {
 
 /// Gateways cache bucket settings, and learn of a change only from their next metadata response.
 /// Here, the first gateway enables versioning while the second still has the bucket cached as
-/// unversioned. Each check needs a new bucket, because its first request refreshes that cache.
+/// unversioned.
+///
+/// Each check needs a new bucket, because a request to the second gateway refreshes its cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versioning_works_with_stale_cache() {
     let cluster = Cluster::start(14, 1).await;

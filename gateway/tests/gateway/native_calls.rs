@@ -192,8 +192,8 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.put_count.load(Relaxed), 1);
-    // A conditional PUT is retried. The retry finds an existing object, which could have been
-    // written by the first attempt or by another client, so the outcome stays unknown.
+    // A conditional PUT is retried. The retry finds an existing object. Either the first attempt or
+    // another client could have written it, so the outcome stays unknown.
     model.hang_next_write.store(true, Relaxed);
     let result = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))

@@ -319,8 +319,8 @@ async fn caller_provided_buffers_work_with_a_small_client_pool() {
     fixture.stop().await;
 }
 
-/// Returns how many bytes of its buffer pool a newly started gateway reserves. An idle gateway that
-/// uses more has leaked memory.
+/// Returns how many bytes of its buffer pool a newly started gateway reserves. If an idle gateway
+/// uses more than this, it has leaked memory.
 async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
     let new_gateway = fixture.cluster.start_gateway().await;
     let reserved_bytes = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();

@@ -354,8 +354,7 @@ async fn customer_key_requires_encrypted_connection() {
     rdma_server.stop().await;
 }
 
-/// Sets a bucket policy that denies all object actions if the IAM `Condition` block `condition`
-/// matches.
+/// Sets a bucket policy that denies all object actions when `condition` holds.
 async fn set_deny_policy(model: &Model, condition: Value) {
     let statement = json!({
         "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::photos/*", "Condition": condition,

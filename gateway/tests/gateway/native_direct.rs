@@ -2,9 +2,9 @@
 //! The gateway, the nodes and a metadata replica run in this process.
 //!
 //! Each node delivers a chunk, which is a byte range of one shard. If a chunk does not arrive
-//! within a time limit (the hedge delay), the gateway sends it instead. A loaded machine can cause
-//! such delays. The tests therefore default to a very long hedge delay, and retry any read whose
-//! byte counts they check exactly.
+//! within a time limit (the hedge delay), the gateway sends it instead. On a loaded machine, that
+//! can happen even with healthy nodes. The tests therefore default to a very long hedge delay. A
+//! test that checks exact byte counts also retries its read.
 
 use crate::native_cluster::buffer_from_bytes;
 use crate::support::harness::{Cluster, pseudo_random_bytes, put};
@@ -134,8 +134,8 @@ impl DirectReadFixture {
         self.read_and_verify(client, key, 0, OBJECT_BYTES).await.1
     }
 
-    /// Reads the whole object, and returns whether the gateway chose a direct read. The result is
-    /// true even if the gateway then had to send some chunks itself.
+    /// Reads the whole object, and returns whether the gateway chose a direct read. Returns true
+    /// even if the gateway then had to send some chunks itself.
     async fn starts_direct_read(&self, client: &Client, key: &str) -> bool {
         let direct_read_counter = &self.gateway.counters().direct_reads;
         let count_before = load_counter(direct_read_counter);
@@ -214,8 +214,8 @@ async fn assert_nodes_deliver_all_ranges(fixture: &DirectReadFixture, provider: 
     }
 }
 
-/// Asserts that a slow node cannot write to the client's buffer after the GET has returned. The
-/// node's disk read is delayed, so that it finishes after the gateway has given up on the node.
+/// Asserts that a late node cannot write to the client's buffer after the GET has returned. The
+/// node is late because its disk read is delayed until after the gateway has given up on it.
 async fn assert_late_node_cannot_write(fixture: &DirectReadFixture, provider: Provider) {
     let (client, late_node_id) = (
         fixture.connect_client(provider).await,
@@ -244,8 +244,9 @@ fn use_short_hedge_delays(config: &mut GatewayConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_deliver_exactly_the_requested_bytes() {
-    // `window_bytes` limits the bytes that nodes may have in flight to one client. 1,500,000 is not
-    // a multiple of the shard size, so some shards are split between two windows.
+    // `window_bytes` limits the bytes that nodes may have in flight to one client. A window of
+    // 1,500,000 bytes is not a multiple of the shard size, so some shards are split between two
+    // windows.
     for (node_count, window_bytes) in [(14, 32 << 20), (3, 1_500_000)] {
         let configure =
             |config: &mut GatewayConfig| config.direct_reads.window_bytes = window_bytes;
@@ -320,7 +321,7 @@ async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cach
     config.encryption = WireEncryption::Always;
     let cache_warming_client = Client::connect(config).await.unwrap();
     for (cached_bytes, expects_direct_read) in [(MIB, true), (OBJECT_BYTES, false)] {
-        // The cache admits a range on its second read.
+        // The gateway caches a range only on its second read.
         for _ in 0..2 {
             fixture
                 .read_and_verify(&cache_warming_client, "object", 0, cached_bytes)

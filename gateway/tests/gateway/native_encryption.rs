@@ -88,8 +88,8 @@ async fn customer_key_forces_encryption_on_loopback() {
         ..single_attempt_config(Endpoint::Tcp(recording_proxy.address), Auto)
     });
     let client = client.await.unwrap();
-    // Cover both ways in which a customer key travels. The PUT writes it into a request slot (a
-    // buffer in the gateway's memory), and the HEAD sends it in a message.
+    // The client sends a customer key in two ways. A PUT writes it into a request slot, which is a
+    // buffer in the gateway's memory. A HEAD sends it in a message.
     put_bytes(&client, "k", b"hello").await.unwrap();
     client
         .head_object("photos", "k", &GetOptions::default())
@@ -222,8 +222,8 @@ async fn either_side_can_require_encryption() {
 }
 
 /// Starts a man-in-the-middle proxy that relays messages between a client and the gateway. The
-/// proxy can complete the transport handshake with each side, even with encryption, because the
-/// handshake key for client connections is public.
+/// handshake key for client connections is public, so the proxy can set up an encrypted connection
+/// with each side.
 async fn start_reencrypting_proxy(
     gateway_endpoint: Endpoint,
     encryption: WireEncryption,

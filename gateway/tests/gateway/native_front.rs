@@ -156,7 +156,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
                 "a login dated {date} should be rejected"
             );
         }
-        // A login message cannot be replayed on another connection.
+        // A login request cannot be replayed on another connection.
         let date = current_utc_date();
         let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
@@ -353,8 +353,8 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
             request: photos_request("k", head_operation()),
         });
         raw_client.assert_frame_causes_disconnect(frame).await;
-        // Two cases: a frame with a trailing byte, then a correctly signed frame whose message
-        // cannot be decoded.
+        // A frame with a trailing byte. Then, on a new connection, a correctly signed frame whose
+        // message cannot be decoded.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut frame = raw_client.build_frame(&ToGateway::Request {
             request_id: 1,
@@ -491,7 +491,9 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             "the old grant should be revoked"
         );
         raw_client.assert_disconnected().await;
-        // Send an RDMA WRITE whose immediate value is the index of a nonexistent request slot.
+        // Send an RDMA WRITE with immediate. The immediate value is the index of a request slot,
+        // and this one does not exist.
+        //
         // Then, on a new connection, write a request with a truncated body into a slot.
         let raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let zeroed_buffer = raw_client.copy_to_registered_buffer(&[0; 64]).await;
@@ -878,9 +880,9 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             "{reply:?}"
         );
-        // Send an inline PUT, but leave its declared body unwritten. The gateway processes a slot
-        // only after an RDMA WRITE with immediate. Send that WRITE to the unused end of the slot,
-        // so that it does not touch the body.
+        // Send an inline PUT, but write only the request and not its body. The gateway processes a
+        // slot only after an RDMA WRITE with immediate. Aim that WRITE at the unused end of the
+        // slot, so that it does not touch the body.
         let slot_region = raw_client.welcome.slots[0].remote;
         let slot_contents = build_slot_contents(
             &mut raw_client,
@@ -947,8 +949,8 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// Starts a proxy that forwards the first `ungated_bytes` bytes from the client, and holds back the
-/// rest until the caller signals the returned channel.
+/// Starts a proxy that forwards the first `ungated_bytes` bytes from the client. It holds back the
+/// rest until the caller opens the gate by signalling the returned channel.
 async fn start_gated_proxy(
     gateway_endpoint: &Endpoint,
     ungated_bytes: u64,
@@ -1103,9 +1105,9 @@ async fn killed_client_leaks_nothing() {
     rdma_server.stop().await;
 }
 
-/// Asserts that the gateway leaks no memory after `connection_count` connections per provider. The
-/// connections are closed at different stages of a request. After every 100 connections, a client
-/// process is also killed during a PUT.
+/// Asserts that the gateway leaks no memory after `connection_count` connections over each
+/// transport in `providers`. The connections are closed at different stages of a request. After
+/// every 100 connections, a client process is also killed during a PUT.
 async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;

@@ -2,8 +2,8 @@
 //! version of an object, so that the version stays readable after an overwrite or a delete.
 //!
 //! A handle may use one-sided reads, which need no requests to the gateway. For these, the gateway
-//! loads a copy of the object into its memory. The client maps that copy, or reads it with RDMA
-//! READs.
+//! loads a copy of the object into its memory. The client maps that in-memory copy, or reads it
+//! with RDMA READs. If the gateway withdraws the copy, the handle falls back to sending requests.
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
@@ -122,8 +122,9 @@ impl HandleFixture {
         assert!(response.status.is_success(), "{}", response.text());
     }
 
-    /// Sets a bucket policy that lets Alice read the keys that match `key_pattern`. `condition_json` is
-    /// either empty, or a comma followed by the statement's `Condition` member.
+    /// Sets a bucket policy that lets Alice read the keys that match `key_pattern`.
+    /// `condition_json` is appended to the policy's statement, so it is either empty or of the form
+    /// `,"Condition":{...}`.
     async fn allow_alice_to_read(&self, key_pattern: &str, condition_json: &str) {
         let policy = format!(
             r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":"s3:GetObject",
@@ -323,8 +324,8 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     assert_eq!(kept_handle.mode(), ReadMode::RdmaRead);
     assert_handle_reads_content(&kept_handle, &content).await;
 
-    // A tag change must also revoke handles, although it leaves the cluster configuration
-    // unchanged.
+    // Changing the object's tags must also revoke handles. Unlike a policy change, it does not
+    // change the cluster configuration.
     let tagging_xml = |value| {
         format!(
             "<Tagging><TagSet><Tag><Key>shared</Key><Value>{value}</Value></Tag></TagSet></Tagging>"
@@ -335,7 +336,7 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         .await;
     let condition_json = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
     fixture.allow_alice_to_read("*", condition_json).await;
-    // Open more handles than the gateway can recheck for permission in one second.
+    // Open so many handles that the gateway cannot recheck all their permissions within one second.
     let (keys, options) = (vec!["revoked"; 4000], OpenOptions::default());
     let open_results = client.open_many("bucket", &keys, &options).await;
     let mut handles: Vec<_> = open_results.into_iter().map(Result::unwrap).collect();
@@ -429,8 +430,8 @@ async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
         [Some("NoSuchKey"), None, Some("TooManyHandles")]
     );
 
-    // The gateway's one-sided memory cannot hold copies of both objects. To load the small object
-    // for Alice, it evicts the root user's copy of the large one.
+    // The gateway's memory for one-sided reads cannot hold both objects. To load the small object
+    // for Alice, the gateway evicts the root user's copy of the large one.
     let alice_client = fixture
         .rdma_server
         .connect_client(Provider::Shm, ALICE_CREDENTIALS)

@@ -148,7 +148,7 @@ fn c_string(text: &str) -> CString {
 fn load_module(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
     let load_ptx = |ptx: &str| {
         let ptx_string = c_string(ptx);
-        // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call
+        // SAFETY: the PTX is NUL-terminated, and the driver no longer needs it after the call
         // returns.
         unsafe { result::module::load_data(ptx_string.as_ptr().cast()) }
             .with_call_name("cuModuleLoadData")

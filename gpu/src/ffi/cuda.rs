@@ -1,5 +1,6 @@
-//! Implements [`Device`] with CUDA. A *lane* runs one batch of stripes at a time. Each lane has its
-//! own CUDA stream, so that the copies and kernels of different batches overlap.
+//! Implements [`Device`] with CUDA. Several batches of stripes can run at once, each in its own
+//! *lane*. Each lane has its own CUDA stream, so that the memory copies and kernels of different
+//! batches overlap.
 
 use std::sync::Arc;
 

@@ -112,12 +112,12 @@ impl Drop for HostRegistration {
     }
 }
 
-/// Pins a range of this process's memory, so that the device can read it without a staging copy.
-/// The range stays pinned for as long as it is in `registered_ranges`. The driver rejects a range that
+/// Registers (pins) a range of this process's memory, so that the device can read it directly. The
+/// range stays pinned for as long as it is in `registered_ranges`. The driver rejects a range that
 /// is not mapped.
 ///
-/// `mapping_owner` must keep the range mapped while it is registered. If the range were remapped, the
-/// device would keep reading the old pinned pages, and its output would be wrong.
+/// `mapping_owner` must keep the range mapped while it is registered. If the range were remapped,
+/// the device would keep reading the old pinned pages, and its output would be wrong.
 pub(crate) fn register(
     module: &Arc<KernelModule>,
     registered_ranges: &RegisteredRanges,
@@ -243,8 +243,8 @@ impl DeviceMemory {
         }
     }
 
-    /// Computes the parity of the given number of stripes at the start of this memory. Blocks the
-    /// calling thread until the kernel finishes or times out.
+    /// Computes the parity of the first `stripe_count` stripes. Blocks the calling thread until the
+    /// kernel finishes or times out.
     pub fn encode(&mut self, stripe_count: usize, shard_bytes: usize) -> Result<(), DeviceError> {
         self.launch(stripe_count, shard_bytes, &StripeOperation::encode())?;
         self.finish()
@@ -298,7 +298,7 @@ impl DeviceMemory {
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
-                // In this error, `stripes: 0` would mean that a memory copy failed.
+                // Report at least 1, because `stripes: 0` denotes a failed memory copy.
                 stripes: stripe_count.max(1),
                 shard_bytes,
                 bytes: self.size_bytes,
@@ -319,8 +319,8 @@ impl DeviceMemory {
         unsafe { self.stream.launch(&self.module, operation, &stripes) }
     }
 
-    /// Starts copying the range `0..bytes` to `bytes..2 * bytes`, without waiting. Used to measure
-    /// peak memory bandwidth.
+    /// Starts copying the first `byte_count` bytes to the range that follows them, without waiting.
+    /// Used to measure peak memory bandwidth.
     pub(crate) fn launch_copy(&mut self, byte_count: usize) -> Result<(), DeviceError> {
         self.check_capacity_and_make_current(byte_count.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.
@@ -336,8 +336,7 @@ impl DeviceMemory {
     /// Waits until all launched kernels and copies have completed, for at most `BATCH_TIMEOUT`.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
         let result = self.stream.finish(BATCH_TIMEOUT.scaled());
-        // Leak the memory after a failure. The device may still be using it, in which case freeing
-        // it would block.
+        // Leak the memory after a failure. If the device is still using it, freeing it would block.
         self.free_on_drop &= result.is_ok();
         result
     }

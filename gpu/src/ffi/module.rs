@@ -1,5 +1,5 @@
 //! Loads the erasure coding kernels onto a GPU (the *device*), and wraps the CUDA streams that run
-//! copies and kernel launches.
+//! kernels and memory copies.
 
 use std::ffi::c_void;
 use std::ptr;
@@ -64,13 +64,14 @@ impl KernelModule {
         &self.loaded_module.context
     }
 
-    /// Makes the context current on the calling thread.
+    /// Makes the kernels' CUDA context current on the calling thread.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         self.context().make_current()
     }
 }
 
-/// A CUDA stream. Its event is used to detect when all queued copies and kernels have completed.
+/// A CUDA stream, with an event that signals when all queued memory copies and kernels have
+/// completed.
 #[derive(Debug)]
 pub(crate) struct Stream {
     context: Arc<CudaContext>,
@@ -221,7 +222,8 @@ impl Stream {
         .with_call_name("cuLaunchKernel")
     }
 
-    /// Records `end_event`, which completes when everything launched so far has completed.
+    /// Queues `end_event` on the stream. The event fires when everything launched so far has
+    /// completed.
     pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
         // SAFETY: the event and the stream live as long as `self`.
         unsafe { result::event::record(self.end_event, self.handle) }

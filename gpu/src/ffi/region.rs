@@ -42,8 +42,8 @@ const HASH_ALIGN_BYTES: u64 = 16;
 ///
 /// # Safety
 ///
-/// - If the `bytes` bytes at `address` are device memory, they must stay allocated until the owner
-///   is dropped.
+/// - If the range given by `address()` and `bytes()` is device memory, it must stay allocated until
+///   the owner is dropped.
 /// - `filled_by` must return `None`, or the handle of a stream that exists when the region is
 ///   created.
 /// - The methods must always return the same values.
@@ -108,9 +108,9 @@ impl From<DeviceError> for DmaBufExportError {
     }
 }
 
-/// Creates [`CudaRegion`]s. All regions on one device share a CUDA context, streams and staging
-/// buffers, which this type caches. A device's context is released once this value and all of the
-/// device's regions have been dropped.
+/// Creates [`CudaRegion`]s. All regions on one device share a worker, which holds a CUDA context,
+/// streams and staging buffers. This type caches the workers. A device's context is released once
+/// this value and all of the device's regions have been dropped.
 #[derive(Default)]
 pub struct CudaDevices {
     workers_by_ordinal: Mutex<Vec<(i32, Arc<DeviceWorker>)>>,
@@ -225,8 +225,8 @@ impl CudaRegion {
     }
 
     /// Exports the memory as a DMA-BUF, so that another device, such as a network card, can access
-    /// it directly. Fails if the memory cannot be exported. Also fails if the memory does not meet
-    /// the requirements of [`CudaRegion::blake3`].
+    /// it directly. Fails if the driver cannot export the memory. Also fails if
+    /// [`CudaRegion::blake3`] could not hash it, for example because it is not aligned to 16 bytes.
     pub fn export_dma_buf(&self) -> Result<DmaBuf, DmaBufExportError> {
         let not_shared_error = |reason: &str| Err(DmaBufExportError(reason.to_owned()));
         if self.pointer_info.is_managed {

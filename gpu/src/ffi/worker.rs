@@ -1,10 +1,10 @@
-//! Copies between GPU (device) memory and host memory, and computes BLAKE3 hashes of device memory.
-//! Each concurrent caller gets a *lane*, which is a CUDA stream with its own host and device
-//! buffers.
+//! Copies data between GPU (device) memory and host memory, and computes BLAKE3 hashes of device
+//! memory. Each concurrent caller gets a *lane*, which is a CUDA stream with its own host and
+//! device buffers.
 //!
 //! BLAKE3 hashes its input as a binary tree. The leaves are 1 KiB *chunks*, and the hash of each
-//! node is called its *chaining value*. The device hashes subtrees of `SUBTREE_BYTES`, and the
-//! caller combines their chaining values.
+//! node is called its *chaining value*. The device hashes subtrees that cover `SUBTREE_BYTES` of
+//! input each, and the caller combines their chaining values.
 //!
 //! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the
 //! caller's host memory. All data goes through the lane's staging buffer instead.
@@ -284,9 +284,8 @@ impl DeviceWorker {
 
     /// Runs `use_lane` with an idle lane, or with a new lane if none is idle.
     ///
-    /// The lane is leaked if the device may still use its buffers. That happens if `use_lane` times
-    /// out. It also happens if `use_lane` fails in another way, and the copies and kernels that it
-    /// queued do not complete.
+    /// The lane is leaked if the device may still use its buffers. That is the case if `use_lane`
+    /// times out, or if it fails and its queued work does not complete.
     fn with_lane<T>(
         &self,
         use_lane: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
@@ -361,9 +360,11 @@ unsafe fn launch_subtree_hashing(
     Ok(current_level_address)
 }
 
+/// Launches the kernel that hashes one tree level, without waiting.
+///
 /// # Safety
-/// The addresses in `level` must point to device memory, and `kernel_function` must be one of the two
-/// digest kernels.
+/// The addresses in `level` must point to device memory, and `kernel_function` must be one of the
+/// two BLAKE3 kernels.
 unsafe fn launch_tree_level(
     lane: &Lane,
     kernel_function: sys::CUfunction,

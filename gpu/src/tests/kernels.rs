@@ -9,7 +9,8 @@ use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::work::StripeOperation;
 
 /// Runs each operation in `batch` on its stripe, all in one launch of `device`, and verifies the
-/// output. `free_slots` holds stripe buffers, which are reused between calls.
+/// output. A slot is the buffer for one stripe. `free_slots` keeps the slots for reuse between
+/// calls.
 fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
     free_slots: &mut Vec<HostSlot>,
@@ -61,8 +62,8 @@ fn check_batch(
     }
 }
 
-/// Tests every set of up to four lost shards. For each set, rebuilds one shard, then two, and so on
-/// up to all of them.
+/// Tests every set of up to four lost shards. For each set, rebuilds one of the lost shards, then
+/// two, and so on.
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
     let (shards, mut free_slots) = (random_stripe(shard_bytes, 1), Vec::new());
     let (mut pattern_count, mut rebuild_count) = (0, 0);
@@ -119,9 +120,8 @@ fn ptx_rebuilds_every_loss_pattern() {
     check_all_loss_patterns(PtxDevice::new(), 64);
 }
 
-/// Tests shard lengths up to the maximum. The lengths lie around three boundaries: the bytes that
-/// one GPU thread processes, the bytes that one thread block processes, and the size of a CRC
-/// block.
+/// Tests shard lengths up to the maximum. The lengths lie around three sizes: the bytes per GPU
+/// thread, the bytes per thread block, and the size of a CRC block.
 #[test]
 fn host_kernels_handle_many_shard_lengths() {
     let Some(kernels) = host_kernels() else {

@@ -36,9 +36,9 @@ struct Instruction {
     operands: Vec<Operand>,
 }
 
-/// A parsed kernel. Registers of all types are numbered in one sequence. The first three are the
-/// special registers `%ctaid.x` (thread block index), `%ctaid.y` (stripe index) and `%tid.x`
-/// (thread index).
+/// A parsed kernel. Registers of all types share one numbering. Numbers 0 to 2 are the special
+/// registers `%ctaid.x` (thread block index), `%ctaid.y` (stripe index) and `%tid.x` (thread
+/// index).
 #[derive(Debug)]
 pub(super) struct ParsedKernel {
     instructions: Vec<Instruction>,

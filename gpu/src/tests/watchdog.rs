@@ -319,8 +319,10 @@ fn device_faults_are_invisible_to_callers() {
 
 /// A *lane* is a device stream that runs one batch of stripes at a time. While a lane is idle, each
 /// stripe is launched as its own batch. When all lanes are busy, further stripes are collected into
-/// one batch. Each stripe on the device needs a buffer, called a *slot*. When no slot is free,
-/// stripes are encoded on the CPU.
+/// one batch.
+///
+/// Each stripe on the device needs a buffer, called a *slot*. When no slot is free, stripes are
+/// encoded on the CPU.
 #[test]
 fn stripes_are_batched_only_when_all_lanes_are_busy() {
     let Some((codec, counters, fault_switch)) =

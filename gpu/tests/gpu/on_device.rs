@@ -62,8 +62,8 @@ fn check_encode(gpu: &Gpu, shards: &StripeShards) {
     );
 }
 
-/// Encodes from several threads at once. The shard lengths lie around two boundaries: the bytes
-/// that one GPU thread processes, and the bytes that one CUDA thread block processes.
+/// Encodes from several threads at once. The shard lengths lie around two sizes: the bytes per GPU
+/// thread, and the bytes per CUDA thread block.
 pub fn encodes_many_lengths_from_many_threads() {
     let gpu = open_gpu();
     let shard_lengths: Vec<usize> = (1..=70)

@@ -1,6 +1,6 @@
 //! HTTP client for external key services (Vault or AWS KMS). A request is attempted a few times,
-//! each with its own timeout. If all attempts fail, new requests fail immediately for a short
-//! cooldown.
+//! and each attempt has its own timeout. If all attempts fail, new requests fail immediately during
+//! a short cooldown.
 
 use super::super::KeyError;
 use bytes::Bytes;
@@ -74,8 +74,7 @@ pub struct KeyServiceClient {
     http_client: HttpClient,
     attempt_timeout: Duration,
     request_permits: Semaphore,
-    /// The time and reason of the last request that failed on every attempt. Cleared by a
-    /// successful request.
+    /// When and why a request last failed on all its attempts. Cleared by a successful request.
     last_failure: Mutex<Option<(Instant, String)>>,
 }
 

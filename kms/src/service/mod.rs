@@ -10,7 +10,7 @@
 //!
 //! Normally each object gets its own generated key. With `BucketKeyEnabled`, a generated key is
 //! cached for a few minutes. All objects with the same service key and encryption context then
-//! share it, and together need only one request to the service.
+//! share the cached key, so only the first of them needs a request to the service.
 
 mod aws;
 mod client;
@@ -189,8 +189,8 @@ impl KeyServices {
         self.0.iter().find_map(find_in_service)
     }
 
-    /// Finds the service whose `keys` include the wildcard entry, and returns a reference to the
-    /// named key in that service.
+    /// Returns a reference to the named key in the service whose `keys` include the wildcard entry,
+    /// if there is such a service.
     pub fn find_key_via_wildcard<'a>(
         &'a self,
         key_name: &'a str,

@@ -609,8 +609,8 @@ async fn works_with_real_vault() {
         return eprintln!("SKIPPED: `vault` is not installed; only the mock was tested");
     };
     let stdout_lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-    // Keep `stdout_lines` alive until the test ends, so that Vault can continue to write to its stdout
-    // pipe.
+    // Keep `stdout_lines` alive until the test ends. Dropping it would close the pipe that Vault
+    // writes its output to.
     let mut stdout_lines = stdout_lines.map_while(Result::ok);
     assert!(
         stdout_lines.any(|line| line.contains("Development mode")),

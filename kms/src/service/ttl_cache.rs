@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 /// Maximum number of entries. A full cache uses a few MiB.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Identifies a cache entry. The caller computes it with `digest_of_parts`, from the values that it
-/// looks up by.
+/// The lookup key of a cache entry, computed with `digest_of_parts`.
 pub type EntryDigest = [u8; 32];
 
 /// A cache whose entries expire after a fixed time.

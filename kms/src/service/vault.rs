@@ -179,8 +179,8 @@ impl VaultTransit {
             {
                 KeyError::Damaged
             }
-            // A 403 for an invalid or expired token is not a denial, because the token can be
-            // renewed. The last arm reports that case as `Unavailable`.
+            // Vault also returns 403 for an invalid or expired token. That failure is temporary,
+            // because the token can be renewed, so the last match arm reports it as `Unavailable`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
                 KeyError::DeniedByService(format!("{}: {}", response.status, error_text.trim()))
             }

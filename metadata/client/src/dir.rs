@@ -43,7 +43,7 @@ pub fn create_durably(dir: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory with mode 0700, or sets that mode on an existing one. Fails if the directory
-/// belongs to another user and its parent is world-writable.
+/// belongs to another user and is in a world-writable directory, such as `/tmp`.
 pub fn create_private(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
     // If `dir` is a symlink, check the owner of the link itself, because the link's owner could
@@ -73,8 +73,9 @@ fn has_world_writable_parent(dir: &Path) -> io::Result<bool> {
     Ok(parent.metadata()?.mode() & 0o002 != 0)
 }
 
-/// Syncs the directory entries of a fjall database's keyspaces. Call this before writing to the
-/// keyspaces. Blocking.
+/// Syncs the directory entries of the keyspaces in a fjall database. fjall is an embedded LSM
+/// store, and keeps each keyspace (column family) in its own directory. Call this before writing to
+/// the keyspaces. Blocking.
 ///
 /// fjall 3 does not sync these entries itself. After a power failure, fjall treats a keyspace whose
 /// directory is missing as deleted, and silently omits its rows from recovery.

@@ -20,8 +20,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// newer snapshot.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Maximum bytes of log retained for replicas that are catching up. Less is retained if free disk
-/// space is lower. A replica that needs older entries gets another snapshot.
+/// Maximum bytes of log retained for replicas that are catching up. The limit is lower if the disk
+/// has less free space than this. A replica that needs older entries gets another snapshot.
 const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
 /// Progress of the replicas that are catching up, by replica id. Shared by the task that purges a
@@ -60,12 +60,12 @@ impl CatchUpTracker {
         }
     }
 
-    /// Returns the log index after which entries must be retained: the lowest matched index of the
-    /// replicas that are catching up. Returns `None` if there are none. For a replica that is still
-    /// receiving its snapshot, the snapshot's last index is used instead.
+    /// Returns the log index after which entries must be retained, or `None` if no replica is
+    /// catching up. This is the lowest matched index of those replicas. A replica that is still
+    /// receiving its snapshot counts with the snapshot's last index.
     ///
-    /// Also stops tracking replicas that have caught up or stalled. A replica that needs entries
-    /// below `oldest_retained_index` is dropped too, and will get another snapshot.
+    /// Also stops tracking replicas that have caught up, have stalled, or need entries below
+    /// `oldest_retained_index`. A replica that needs such entries will get another snapshot.
     ///
     /// `replication_progress` holds each replica's matched log id, and is empty on followers.
     /// `last_index` is the last index of the local log.
@@ -118,8 +118,8 @@ impl CatchUpTracker {
     }
 }
 
-/// Tracks how far back the Raft log can be retained without exceeding the size limit. The limit is
-/// applied at the granularity of the samples passed to `add_size_sample`.
+/// Tracks how far back the Raft log can be retained without exceeding the size limit. The log's
+/// size is known only at the samples passed to `add_size_sample`, so the limit is approximate.
 #[derive(Default)]
 pub(super) struct LogRetention {
     /// Samples of (last log index, total bytes appended so far), oldest first.

@@ -29,7 +29,7 @@ pub(super) fn current_leader_id(metrics: &RaftServerMetrics<u64, Replica>) -> Op
         .filter(|leader_id| *leader_id != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica that left the group at log index `left_at_index` has rejoined.
+/// Whether this replica, which left the group at log index `left_at_index`, has rejoined.
 ///
 /// On leaving, the replica discarded all state except its vote. It must not vote or campaign until
 /// its log contains the entry that re-added it. Only then is the log sure to hold every entry that
@@ -67,8 +67,8 @@ pub(super) async fn run_elections(
             .await
             .is_ok();
         if was_blocked {
-            // One of the two candidates may have won meanwhile, so wait briefly for a leader's
-            // heartbeat.
+            // Either this replica or the other candidate may have won meanwhile, so wait briefly
+            // for a leader's heartbeat.
             tokio::time::sleep(heartbeat_interval / 2).await;
         }
         if liveness.failure_reason().is_some() {
@@ -93,10 +93,10 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
-        // There are two measures of how long the leader has been silent: `liveness`, checked above,
-        // and openraft's own timer. openraft's timer is reset by the leader's ordinary messages,
-        // but not by combined heartbeats, which cover all groups in one message. Campaign only if
-        // the election is due by both measures.
+        // Both `liveness` and openraft's own timer measure how long the leader has been silent.
+        // They can differ, because openraft's timer is not reset by combined heartbeats, which
+        // cover all groups in one message. `liveness` was checked above. Campaign only if the
+        // election is due by openraft's timer too.
         liveness.resume_openraft_timers();
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;

@@ -66,8 +66,8 @@ pub(crate) struct GroupConfig {
     pub(crate) local_replica_id: u64,
     pub(crate) timing: RaftTiming,
     pub(crate) log_retained_entries: u64,
-    /// Size limit of the log archive, which keeps purged entries for lagging replicas. All groups
-    /// of the process share this limit.
+    /// Size limit of the log archive, which keeps purged Raft log entries for lagging replicas. All
+    /// groups in this process share the limit.
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
     pub(crate) state_machine: StateMachine,
@@ -265,9 +265,9 @@ impl RaftGroup {
         if let Some(rejection) = self.liveness.deny_vote_during_leader_lease() {
             return Ok(rejection);
         }
-        // A request with the default (lowest) vote is not a real candidacy: the peer only wants
-        // this replica's last log id. Skip `vote_guard` for it, because the guard's rejection would
-        // not carry the actual last log id.
+        // A request with the default (lowest) vote is not a real candidacy. The peer only wants to
+        // learn this replica's last log id. Bypass `vote_guard`, because a rejection by the guard
+        // would not carry the actual last log id.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network
@@ -306,10 +306,10 @@ impl RaftGroup {
     /// If the current leader's log conflicts with the entries that this replica has applied,
     /// returns the id of the last applied entry.
     ///
-    /// There is a conflict if the request refers to an entry that has a later term than the last
-    /// applied entry, but no higher index. Raft makes this impossible unless voters have lost
-    /// acknowledged entries. Without this check, openraft would follow such a leader, and the
-    /// replicas' tables would diverge.
+    /// The logs conflict if the request refers to an entry at or below the last applied index, and
+    /// that entry's term is later than the last applied entry's. Raft makes this impossible unless
+    /// voters have lost acknowledged entries. Without this check, openraft would follow such a
+    /// leader, and the replicas' tables would diverge.
     fn conflicting_applied_entry(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -396,8 +396,8 @@ impl RaftGroup {
     }
 
     /// Checkpoints the tables if the log has grown enough since the last checkpoint. Then purges
-    /// the log below the checkpoint. Entries after `split_retention_index` are kept, because they
-    /// are still needed to split this group in two.
+    /// the log below the checkpoint. Entries after `split_retention_index` are kept, because a
+    /// split of this group still needs them.
     pub(crate) async fn maybe_checkpoint_and_purge(&self, split_retention_index: Option<u64>) {
         let mut last_checkpoint = self.last_checkpoint.lock().await;
         let (applied_index, checkpoint_index) = {

@@ -1,12 +1,12 @@
 //! A Raft group's state machine for openraft. It applies log entries to the group's key-value
-//! tables with the pure `apply` function. The last entry's log id is stored in the same write.
+//! tables. The log id of the last applied entry is stored in the same write as the changes.
 //!
 //! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log.
 //! After a crash, the entries after the checkpoint are replayed from the log.
 //!
-//! When openraft asks to build a snapshot, only a checkpoint is taken. The snapshot's rows are read
-//! later, and only if a replica needs them. They are streamed from a frozen (point-in-time) view of
-//! the tables.
+//! When openraft asks for a snapshot, the state machine takes a checkpoint and freezes a
+//! point-in-time view of the tables. It copies no rows at that time. The rows are streamed from the
+//! frozen view later, and only if a replica needs them.
 //!
 //! All table access runs on blocking threads.
 
@@ -41,7 +41,7 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     /// Wraps newly opened tables. Blocks until their contents are durable, because openraft may
-    /// purge the log up to the tables' applied index.
+    /// purge the log up to the last entry applied to the tables.
     pub(crate) fn open(
         group: MetaGroupId,
         tables: GroupTables,

@@ -1,9 +1,11 @@
 //! The Raft groups: one openraft 0.9 instance per group in each replica process.
 //!
-//! A group has one entry in flight at a time, and batches the commands that arrive meanwhile into
-//! the next entry. Waiting reads share one round of leadership confirmation (Raft's read index
-//! protocol), and are served from the local tables. Clocks affect only when elections start, not
-//! the correctness of reads or writes. Commands are opaque to this module.
+//! A group has one log entry in flight at a time. Commands that arrive meanwhile are batched into
+//! the next entry. This module does not interpret commands.
+//!
+//! Reads use Raft's read index protocol. All waiting reads share one round of leadership
+//! confirmation, and are then served from the local tables. Clocks affect only when elections
+//! start, not the correctness of reads or writes.
 
 mod catching_up;
 mod election;

@@ -100,7 +100,7 @@ impl PeerLinks {
         }
     }
 
-    /// Returns the link to a member for everything except large batches of entries.
+    /// Returns the control link to a member. It carries everything except large batches of entries.
     pub(crate) fn control_link(
         &self,
         replica_id: u64,
@@ -155,7 +155,7 @@ pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 pub(super) struct GroupNetwork {
     group_id: u16,
     links: Arc<PeerLinks>,
-    /// Notified when this replica's election failed only because a candidate with a shorter log had
+    /// Notified when a peer with a shorter log rejects this replica's vote request only because it
     /// voted for itself. This replica then campaigns again.
     pub(super) election_blocked: Arc<Notify>,
     /// Tracks the replicas that were sent a snapshot.
@@ -163,7 +163,7 @@ pub(super) struct GroupNetwork {
     pub(super) supervisor: Supervisor,
     pub(super) vote_guard: VoteGuard,
     persisted_vote: Arc<Mutex<Option<Vote>>>,
-    /// Source of entries for lagging replicas.
+    /// The Raft log. It and `archive` supply the entries for lagging replicas.
     log: LogStore,
     archive: GroupArchive,
 }
@@ -269,8 +269,8 @@ impl PeerClient {
         Ok(&self.connections()?.control_link)
     }
 
-    /// Tracks what the peer has acknowledged, and logs a warning if `response` shows that the peer
-    /// has lost any of those entries. No repair is needed here, because openraft resends the
+    /// Tracks which entries the peer has acknowledged, and logs a warning if `response` shows that
+    /// the peer has lost any of them. No repair is needed here, because openraft resends the
     /// entries itself.
     fn warn_if_peer_lost_entries(
         &mut self,
@@ -323,8 +323,8 @@ impl PeerClient {
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         let link = self.control_link()?;
-        // openraft cancels this call after `timeout`. While a peer is down that happens several
-        // times a second, so `TimeoutLogger` reports it with a rate-limited message.
+        // openraft cancels this call after `timeout`. While a peer is down, that happens several
+        // times a second, so `TimeoutLogger` rate-limits its log messages.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
         self.call_on_connection(&*link.get_or_connect().await?, timeout, kind, write_body)
             .await
@@ -352,8 +352,8 @@ fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, C
     }
 }
 
-/// Logs a timeout if it is dropped after 90% of a call's timeout has passed. openraft cancels a
-/// call by dropping its future, so such a late drop means that the call timed out.
+/// A guard that logs a timeout if it is dropped after 90% of a call's timeout has passed. openraft
+/// cancels a call by dropping its future, so such a late drop means that the call timed out.
 struct TimeoutLogger {
     address: HostPort,
     timed_out_after: Instant,
@@ -399,7 +399,8 @@ fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io:
 /// case if both of these hold:
 ///
 /// - The peer's log is older than the requester's.
-/// - The peer has voted for a higher-ranked candidate, typically itself, that has not won.
+/// - The peer has voted for a candidate that has not won, typically itself, and that vote outranks
+///   the requester's. openraft ranks votes by term, then by replica id.
 fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed
@@ -588,7 +589,7 @@ mod tests {
         }
     }
 
-    /// The part of a snapshot that the mock has received.
+    /// The part of a snapshot that `mock_snapshot_receiver` has received.
     #[derive(Default)]
     struct ReceivedSnapshot {
         begin_count: usize,

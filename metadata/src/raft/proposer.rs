@@ -74,8 +74,8 @@ impl Proposer {
         }
     }
 
-    /// Whether `encoded_command` decodes as a command of this group. A command that does not decode must
-    /// not be proposed, because every replica would fail when applying it.
+    /// Whether `encoded_command` decodes as the command type of this group. A command that does not
+    /// decode must not be proposed, because every replica would fail when applying it.
     fn is_decodable(&self, encoded_command: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(
@@ -113,9 +113,9 @@ impl Proposer {
         let write_result = tokio::select! {
             biased;
             write_result = self.raft.client_write(batch_builder.build()) => write_result.ok(),
-            // openraft may never respond after a leader change, because a snapshot may replace the
-            // entry or this replica may leave the group. So also stop waiting if leadership
-            // changes.
+            // After a leader change, openraft may never respond. For example, a snapshot may
+            // replace the entry, or this replica may leave the group. So also stop waiting if
+            // leadership changes.
             _ = metrics_receiver.wait_for(|current_metrics| current_metrics.vote != vote || current_metrics.state != ServerState::Leader) => None,
         };
         if write_result.is_some() {
@@ -158,8 +158,8 @@ impl Proposer {
     }
 }
 
-/// Returns a redirect if this replica is not the leader. Call this only before proposing, because a
-/// redirect tells the client that the command had no effect.
+/// Returns a `NotLeader` error if this replica is not the leader. Call this only before proposing,
+/// because that error tells the client that the command had no effect.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
     let leader_id = current_leader_id(metrics);
     if leader_id == Some(metrics.id) {

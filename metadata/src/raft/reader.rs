@@ -4,9 +4,9 @@
 //!
 //! After the round, reads are served from the local tables on a blocking thread.
 //!
-//! Storage nodes constantly send background queries for repair, scrub and garbage collection. Each
-//! reads hundreds of rows. They run on a few separate threads, so that they never delay client
-//! reads.
+//! Storage nodes constantly send *background reads* for repair, scrub and garbage collection, each
+//! of which covers hundreds of rows. Background reads run on a few separate threads, so that they
+//! never delay client reads.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_cluster_read_response, enqueue_response, mark_for_flush};
@@ -32,8 +32,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum number of queued background reads. Further reads are rejected as busy.
 const BACKGROUND_QUEUE_MAX: usize = 4096;
-/// Number of threads for background reads. It is enough to keep a disk busy, while leaving CPUs
-/// free for client reads.
+/// Number of threads for background reads. This many threads keep a disk busy, but leave CPUs free
+/// for client reads.
 const BACKGROUND_THREAD_COUNT: usize = 8;
 
 /// A linearizable read.
@@ -100,7 +100,7 @@ impl ReadServer {
     }
 }
 
-/// Confirms leadership once per batch of reads, and then dispatches the batch. Rejects it if
+/// Confirms leadership once per batch of reads, and then dispatches the batch. Rejects the batch if
 /// leadership is not confirmed.
 async fn confirm_and_dispatch(
     (raft, liveness): (&Raft, &GroupLiveness),
@@ -218,9 +218,9 @@ impl ReadExecutor {
                         &AtLevel(max_feature_level, &response),
                     );
                 }
-                // This replica's tables are damaged, so it will soon stop and fetch a copy from
-                // another replica. Respond with `NotLeader`, so that the client retries until a new
-                // leader is elected.
+                // This replica's tables are damaged, so it will soon stop and fetch intact tables
+                // from another replica. Respond with `NotLeader`, so that the client retries until
+                // a new leader is elected.
                 Err(TableError::Damaged(_)) if self.state_machine.has_other_voters() => {
                     outbox.enqueue(|out| {
                         RequestError::NotLeader(None).write_frame(out, request_id, self.group_id)

@@ -62,11 +62,11 @@ pub(crate) type CommandOutcome = Result<CommandReply, RequestError>;
 /// The reply to a command.
 pub(crate) enum CommandReply {
     Index(IndexReply),
-    /// The reply of group 0 (the cluster configuration group), and a fence number.
+    /// The reply of group 0 (the cluster configuration group), and the number of the fence that the
+    /// command caused, or 0 if it caused none.
     ///
     /// A fence is a change that group 0 forwards to all other groups. The client gets the reply
-    /// only after all groups have committed that fence. The number is 0 if the command caused no
-    /// fence.
+    /// only after all groups have committed that fence.
     Cluster(ClusterReply, u64),
 }
 
@@ -87,8 +87,8 @@ pub(crate) struct ReadReplyTo {
     pub(crate) max_feature_level: Level,
 }
 
-/// Queues a response. If it does not fit in a message, queues `oversize_error` instead, so that the
-/// client does not wait until it times out.
+/// Queues a response. If it exceeds the maximum message size, queues `oversize_error` instead, so
+/// that the client need not wait for a timeout.
 pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
     request_id: u64,

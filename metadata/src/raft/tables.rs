@@ -2,7 +2,7 @@
 //! itself: the last applied log id and the membership.
 //!
 //! Group 0 holds the cluster configuration, and is stored in sled. The other groups hold the object
-//! index, and are stored in fjall.
+//! index, and are stored in fjall. Both sled and fjall are embedded key-value stores.
 
 use crate::raft_types::{
     CommandBatch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership,
@@ -64,8 +64,8 @@ impl GroupTables {
             Self::Index(store) => store.commit(changes),
         }
     }
-    /// Like `commit`, but also records which keys the log entries at `log_indexes` changed, for
-    /// incremental backups. Group 0 keeps no such record.
+    /// Like `commit`, but also records which keys were changed by the log entries at `log_indexes`.
+    /// Incremental backups need that record. Group 0 keeps none.
     fn commit_entries(
         &self,
         log_indexes: &RangeInclusive<u64>,
@@ -153,7 +153,7 @@ impl GroupTables {
             },
         }
     }
-    /// Whether another reference to the tables, or a view of them, still exists.
+    /// Whether any other handle to the tables exists, or any point-in-time view of them.
     pub(crate) fn is_in_use(self: &Arc<Self>) -> bool {
         let has_readers = match &**self {
             Self::Cluster(_) => false,
@@ -167,9 +167,9 @@ impl GroupTables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// If the tables are damaged in a way that a copy from another replica can repair, returns a
-    /// description of the damage. Always returns `None` for group 0, whose tables are part of the
-    /// Raft log's database and are not checked separately.
+    /// Returns a description of the tables' damage, if fetching the tables from another replica can
+    /// repair it. Always returns `None` for group 0. Its tables are stored in the Raft log's
+    /// database, and are not checked separately.
     pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
@@ -254,8 +254,9 @@ pub(crate) fn read_member_addresses(
         .collect())
 }
 
-/// Overwrites the membership in restored tables. Members that are not in `voter_ids` become learners.
-/// The new membership takes the log id of the last applied entry. Returns that log id.
+/// Overwrites the Raft membership in restored tables. Members that are not in `voter_ids` become
+/// learners. The new membership is recorded under the log id of the last applied entry. Returns
+/// that log id.
 pub(crate) fn replace_membership(
     table: &mut impl TableMut,
     voter_ids: BTreeSet<u64>,

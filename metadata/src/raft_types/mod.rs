@@ -43,8 +43,8 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Replica>;
 pub struct Replica {
     /// `HOST:PORT`.
     pub address: String,
-    /// Identifies the replica's local database. If the database is lost and recreated, it gets a
-    /// new incarnation, and the replica is no longer accepted as this member.
+    /// Identifies the replica's local database. A database that is lost and recreated gets a new
+    /// incarnation, so the replica is then no longer accepted as this member.
     pub incarnation: u128,
 }
 
@@ -170,10 +170,11 @@ pub enum Replies {
     None,
     /// Replies of a metadata group that stores objects (any group but 0).
     Index(Vec<IndexReply>),
-    /// Replies of group 0 (the cluster configuration group), each with a fence number.
+    /// Replies of group 0 (the cluster configuration group). Each comes with the number of the
+    /// fence that the command caused, or 0 if it caused none.
     ///
-    /// A fence is a change that group 0 forwards to all other groups. They must commit it before
-    /// the reply is sent. The number is 0 if the command caused no fence.
+    /// A fence is a change that group 0 forwards to all other groups. Those groups must commit it
+    /// before the reply is sent.
     Cluster(Vec<(ClusterReply, u64)>),
 }
 

@@ -1,7 +1,8 @@
 //! Tokio as openraft's runtime, with supervision of the tasks that openraft spawns.
 //!
-//! openraft does not notice when one of its tasks panics. A group whose core task has died still
-//! reports being the leader. A follower whose replication task has died receives no more entries.
+//! openraft does not notice when one of its tasks panics. If a leader's core task dies, the replica
+//! still reports that it is the leader. If the task that replicates to a follower dies, that
+//! follower receives no more entries.
 //!
 //! With this runtime, each task inherits the [`Supervisor`] of the task that spawned it, and
 //! reports panics to that supervisor.
@@ -70,8 +71,8 @@ impl AsyncRuntime for SupervisedRuntime {
         T::Output: OptionalSend + 'static,
     {
         let supervisor = SUPERVISOR.try_with(Supervisor::clone).unwrap_or_default();
-        // Box the future. openraft's futures are large, and each wrapping future would otherwise
-        // hold another copy.
+        // Box the future, because openraft's futures are large. Each future that wraps an unboxed
+        // one would reserve space for it again.
         tokio::spawn(supervisor.supervise(Box::pin(future)))
     }
 

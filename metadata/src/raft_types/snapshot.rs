@@ -69,7 +69,7 @@ impl SnapshotStream {
         Ok(Self(StreamState::InFile(file)))
     }
 
-    /// Adds received bytes. Blocks.
+    /// Appends received bytes to the file of an incoming snapshot. Blocks.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.0 {
             StreamState::InFile(file) => file.write_all(bytes),

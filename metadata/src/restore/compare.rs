@@ -94,8 +94,8 @@ impl RowCursor<'_> {
 /// Compares the disks with the stripe tables, and corrects the rows' overrides. `tables_by_group`
 /// starts at metadata group 1, since group 0 has no stripes.
 ///
-/// All groups are merged in one pass, because a stripe can have rows in several groups after a
-/// group has been split.
+/// The rows of all groups are merged in one pass, because after a group split a stripe can have
+/// rows in several groups.
 pub(super) fn reconcile_with_disks(
     tables_by_group: &[GroupTables],
     map: &ClusterMap,
@@ -230,8 +230,8 @@ fn report_unknown_stripes(
             found_shard_mask |= 1 << shard.shard_index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
-        // Stripes that store metadata backups do not belong to any group in `tables_by_group`, and
-        // never have rows. Do not report them.
+        // Stripes that store metadata backups have a reserved group id, and never have rows. Do not
+        // report them.
         let is_from_object_metadata_group =
             (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
         let mut is_known_garbage = true;
@@ -330,13 +330,13 @@ mod tests {
         let mut shards: Vec<StoredShard> = (0..TOTAL_SHARDS)
             .map(|index| stored_shard(index, index as u32, index))
             .collect();
-        // The shards' states:
+        // Set up these cases, by shard index:
         // - 1 has moved;
-        // - 2 is missing;
-        // - 3 has the wrong digest;
+        // - 2 is on another disk and has the wrong digest;
+        // - 3 is on its home disk and has the wrong digest;
         // - 4 is on its override's disk;
-        // - 5 is back on the disk that the placement group assigns to it;
-        // - 6 is on an absent disk.
+        // - 5 has an override, but is back on its home disk;
+        // - 6 has an override to an absent disk.
         shards[1] = stored_shard(1, 91, 1);
         shards[2] = stored_shard(2, 92, 77);
         shards[3] = stored_shard(3, 3, 77);

@@ -9,8 +9,8 @@ use std::io::{self, Read};
 use tenfour_metadata_client::backup::{BackupChain, GroupSnapshot};
 use tenfour_types::MetaGroupId;
 
-/// Opens the stream of one group's snapshot. Takes the backup's number, and the snapshot's entry in
-/// that backup's catalogue.
+/// A callback that opens the stream of one group's snapshot. Its arguments are the backup's number,
+/// and the snapshot's entry in that backup's catalogue.
 pub type OpenSnapshot<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
 
 /// Loads one group's tables. Each snapshot stream is verified by its own checksums while it is

@@ -20,10 +20,10 @@ use std::time::UNIX_EPOCH;
 
 /// The staging directory is `<dir>.restoring`, or `<dir>/restoring` if `<dir>` is a mount point.
 const STAGING_NAME: &str = "restoring";
-/// This file identifies the restore that built its directory. It is written once all replicas have
-/// been built.
+/// The marker file, which identifies the restore that built its directory. It is written once all
+/// replicas have been built.
 const MARKER_FILE: &str = "restored";
-/// The name of a directory that holds moved-aside contents includes this prefix, followed by a
+/// A replica's old contents are moved aside into a directory whose name includes this prefix and a
 /// timestamp.
 const MOVED_ASIDE_PREFIX: &str = "before-";
 /// The directory that `mkfs` creates. A mount point that holds nothing else counts as empty.
@@ -79,8 +79,8 @@ impl<'a> ReplicaDir<'a> {
             return Ok(!entries.is_empty());
         }
         // An interrupted installation may already have moved some staged entries into the mount
-        // point. Those are no longer in the staging directory, so only a name that is in both
-        // places is a conflict.
+        // point. Those are no longer in the staging directory. So a name is a conflict only if it
+        // is in both the mount point and the staging directory.
         let staged_names = list_in_move_order(&self.staging_dir())?;
         Ok(entries.iter().any(|name| staged_names.contains(name)))
     }
@@ -162,7 +162,7 @@ pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
     }
 }
 
-/// Returns the marker's modification time, in milliseconds since the Unix epoch.
+/// Returns the marker file's modification time, in milliseconds since the Unix epoch.
 pub(super) fn marker_modified_ms(dir: &Path) -> Result<u64, RestoreError> {
     let modified_result =
         fs::metadata(dir.join(MARKER_FILE)).and_then(|metadata| metadata.modified());

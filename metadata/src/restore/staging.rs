@@ -103,7 +103,7 @@ impl StagedReplica {
         }
     }
 
-    /// Loads the child groups that the restored group 0 lists.
+    /// Loads every child group that is listed in the split history of the restored group 0.
     fn load_child_groups(&mut self, survivor: &SurvivingReplica) -> Result<(), RestoreError> {
         let Some(cluster_tables) = self.tables_by_group_id.first() else {
             return Ok(());
@@ -210,9 +210,9 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Makes group 0 resume forwarding fences to each unstarted child after the fence that created
-    /// that child. That fence is looked up in the parent's pending fences. Returns the first group
-    /// for which this fails, if any.
+    /// Sets where group 0 resumes forwarding fences to each unstarted child. Forwarding resumes
+    /// after the child's split fence, which must be among the fences still pending for the parent.
+    /// Returns the first group for which this fails, if any.
     fn resume_child_fences(
         &self,
         cluster_tables: &mut dyn TableMut,

@@ -66,8 +66,7 @@ impl SurvivingReplica {
                 group: group_id,
                 error,
             };
-            // The group may have been moved to other replicas, in which case it cannot be restored
-            // from this one.
+            // If the group was moved to other replicas, it cannot be restored from this one.
             let has_moved_away = |log: &LoadedLog| {
                 log.departure.is_some() && log.last_log_id.or(log.last_purged).is_none()
             };
@@ -193,11 +192,11 @@ impl SurvivingReplica {
     /// Blocks.
     ///
     /// If the child has not started on this replica, its state is derived from the parent's tables
-    /// and log. `parent_tables` must hold the parent's fully replayed state.
+    /// and log. `parent_tables` must be the parent's restored tables, with its whole log applied.
     ///
     /// Returns `true` if `child_tables` now holds the child's own state. Returns `false` if the
-    /// parent has not applied the split yet. In that case `child_tables` is a copy of the parent,
-    /// and can be brought up to date with the parent's later log entries.
+    /// parent has not applied the split yet. In that case `child_tables` is a copy of the parent's
+    /// tables, and can be brought up to date with the parent's later log entries.
     pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,
@@ -230,8 +229,9 @@ impl SurvivingReplica {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
-        // Start from tables that have applied nothing after the split's log entry. First try the
-        // copy of the parent that was made for the split, and then the parent's own tables.
+        // Start from tables that have applied nothing after the split's log entry, and replay the
+        // parent's log up to that entry. First try the copy of the parent's tables that was made
+        // for the split. Then try the parent's own tables.
         let split_copy = self.open_split_copy(child).map_err(to_restore_error)?;
         for source_tables in split_copy
             .iter()
@@ -258,8 +258,8 @@ impl SurvivingReplica {
         Err(RestoreError::SurvivorLagging(child))
     }
 
-    /// A split prepares a copy of the parent's tables, from which the child will start. Opens that
-    /// copy, or returns `None` if it is missing or damaged.
+    /// Opens the copy of the parent's tables that a split prepares for `child` to start from.
+    /// Returns `None` if that copy is missing or damaged.
     fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<GroupTables>, TableError> {
         if !tables_dir(&self.dir, child.0).exists() {
             return Ok(None);
@@ -271,7 +271,8 @@ impl SurvivingReplica {
         }
     }
 
-    /// Applies the rest of a group's log, up to and including `last_index`.
+    /// Applies the group's log entries that `tables` has not applied yet, up to and including
+    /// `last_index`.
     fn replay_log(
         &self,
         group: u16,

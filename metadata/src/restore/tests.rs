@@ -1,6 +1,6 @@
 //! Tests of restoring the metadata service from its only surviving replica (the survivor). In these
-//! tests the survivor's Raft log is ahead of its tables. It holds either unapplied `StartBackup`
-//! commands, or a group split whose child group has not started.
+//! tests the survivor stopped with unfinished work. Either its Raft log holds unapplied
+//! `StartBackup` commands, or a group split has created a child group that has not started.
 
 use super::*;
 use crate::raft::{GroupTables, tables_dir};
@@ -29,7 +29,7 @@ const PARENT_GROUP: MetaGroupId = MetaGroupId(1);
 const CHILD_GROUP: MetaGroupId = MetaGroupId(3);
 const KEY_COUNT: u8 = 60;
 
-/// How far the survivor has processed the split in the parent group.
+/// How far the parent group on the survivor has got with the split.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SplitProgress {
     /// The survivor has not received the split.

@@ -1,8 +1,8 @@
 //! On-disk metadata groups without the rest of a replica, for benchmarks.
 //!
 //! `tenfour bench scale` fills such groups to measure how costs grow with size. `tenfour-chaos
-//! split` uses this module to add objects to stopped replicas. After a restart, those replicas
-//! continue from the last entry applied here.
+//! split` uses this module to add objects to stopped replicas. When those replicas restart, their
+//! Raft logs continue from the last entry applied here.
 //!
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
@@ -237,8 +237,8 @@ impl ClusterGroup {
             .map_err(io::Error::other)
     }
 
-    /// Measures the time to refresh the in-memory cluster map and config from the tables, as each
-    /// replica does after every entry of group 0.
+    /// Measures the time to refresh the in-memory cluster map and config from the tables. Each
+    /// replica does that after every log entry of group 0.
     pub fn measure_view_refresh(&self) -> io::Result<Duration> {
         let started_at = Instant::now();
         self.leader_state.local_view().map_err(io::Error::other)?;
@@ -313,7 +313,7 @@ impl ClusterGroup {
     }
 }
 
-/// State common to `ObjectGroup` and `ClusterGroup`.
+/// The state machine of an `ObjectGroup` or `ClusterGroup`, and its position in the simulated log.
 struct GroupState {
     state_machine: StateMachine,
     last_applied_log_id: Option<LogId>,

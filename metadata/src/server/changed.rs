@@ -12,7 +12,8 @@ use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
 use tenfour_metadata_client::api::index::Fence;
 
-/// Maximum number of fences examined. If more are pending, both the map and the config are decoded.
+/// Maximum number of pending fences to examine. If there are more, both the map and the config are
+/// decoded again.
 const EXAMINED_FENCES_MAX: usize = 64;
 
 /// The parts of group 0's state that may have changed.
@@ -32,8 +33,8 @@ impl ChangedParts {
         is_config_changed: true,
     };
 
-    /// Returns what may have changed between the overviews `previous` and `current`. `table` must
-    /// hold the state that `current` describes.
+    /// Returns what may have changed between two overviews (summaries) of group 0's state. `table`
+    /// must hold the state that `current` describes.
     pub(super) fn between(
         previous: &ClusterOverview,
         current: &ClusterOverview,
@@ -41,8 +42,8 @@ impl ChangedParts {
     ) -> Result<Self, TableError> {
         let (previous_fence_number, current_fence_number) =
             (previous.last_fence_number, current.last_fence_number);
-        // A different `state_mark` or a lower fence number means that the state was bootstrapped or
-        // restored. The fences do not show what that changed.
+        // `state_mark` changes when the state is bootstrapped or restored, and a restore can also
+        // lower the fence number. The fences do not show what changed in those cases.
         if previous.state_mark != current.state_mark || previous_fence_number > current_fence_number
         {
             return Ok(Self::ALL);

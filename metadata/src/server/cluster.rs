@@ -1,9 +1,9 @@
 //! This replica's view of the cluster configuration group (group 0). It caches the decoded state,
 //! and holds the latest heartbeats of storage nodes and gateways.
 //!
-//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable, because its caller
-//! first confirms leadership with Raft's read index protocol. All other reads return what this
-//! replica has applied so far, which may be stale.
+//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable. That function's
+//! caller first confirms leadership with Raft's read index protocol. All other reads return what
+//! this replica has applied so far, which may be stale.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
@@ -49,8 +49,8 @@ pub(super) struct ClusterView {
     pub(super) group_locations: Option<GroupLocations>,
 }
 
-/// The version numbers and counters of group 0's state that subscribers can watch (see
-/// `subscribe_versions`).
+/// The version numbers and counters in group 0's state that
+/// [`ClusterGroupState::subscribe_versions`] reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct WatchedVersions {
     pub(super) map_epoch: Epoch,
@@ -62,7 +62,7 @@ pub(super) struct WatchedVersions {
     pub(super) last_scrub_request_number: u64,
 }
 
-/// A node's most recent heartbeat.
+/// A storage node's most recent heartbeat.
 #[derive(Clone)]
 pub(super) struct LastHeartbeat {
     pub(super) received_at: Instant,
@@ -90,10 +90,10 @@ pub(super) struct ClusterGroupState {
     versions_tx: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
-    /// When each lease's holder (a gateway) last sent a heartbeat. Before the first heartbeat, this
-    /// is when the leader first saw the lease. Maintained only on the leader.
+    /// When the gateway that holds each lease last sent a heartbeat. Until the first heartbeat,
+    /// this is when the leader first saw the lease. Maintained only on the leader.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
-    /// Each gateway's last report of its open object handles, with the time of its arrival, keyed
+    /// Each gateway's last report of its open object handles, and when that report arrived. Keyed
     /// by gateway name.
     handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
     /// Cluster-wide repair throughput. Maintained only on the leader.
@@ -103,8 +103,8 @@ pub(super) struct ClusterGroupState {
     /// elsewhere. Used here only for status reports. The failure detector enforces the timeout.
     out_after: Option<Duration>,
     pub(super) feature_levels: FeatureLevels,
-    /// Signalled on the leader when a client sends [`ClusterQuery::RefreshTime`] to have the
-    /// current time committed.
+    /// Notified on the leader when a client asks for the current time to be committed
+    /// ([`ClusterQuery::RefreshTime`]).
     pub(super) time_update_requested: Notify,
 }
 
@@ -373,7 +373,7 @@ impl ClusterGroupState {
             splits,
             group_locations,
         });
-        // Update the history before publishing the view, since clients that learn of a new version
+        // Update the delta history before publishing the view. Clients that learn of a new version
         // immediately request the deltas that lead to it.
         let mut delta_history = self.delta_history.lock();
         let newest_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();

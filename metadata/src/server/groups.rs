@@ -1,6 +1,6 @@
-//! The Raft groups on this replica: the cluster configuration group (group 0), and the object
-//! metadata groups that the replica hosts. A group is added when a split creates it, or when it
-//! moves to this replica. It is removed when it moves away.
+//! The Raft groups that this replica hosts. Group 0 holds the cluster configuration, and the other
+//! groups hold object metadata. A group is added when a split creates it, or when it moves to this
+//! replica. It is removed when it moves away.
 
 use crate::raft::RaftGroup;
 use parking_lot::{Mutex, RwLock};
@@ -25,8 +25,8 @@ struct AbsentGroups {
     departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
     cleaned_up_groups: BTreeSet<u16>,
-    /// Groups that this replica must start, because a message from their leader has shown that it
-    /// is a member.
+    /// Groups that this replica must start. A message from each group's leader has shown that this
+    /// replica is a member.
     groups_to_start: BTreeSet<u16>,
 }
 
@@ -69,8 +69,8 @@ impl HostedGroups {
         }
     }
 
-    /// Takes the start lock. Returns `None` if the group is already running, or if it has moved
-    /// away and its old data is not removed yet.
+    /// Takes `start_lock` in order to start the group. Returns `None` if the group is already
+    /// running, or if it has moved away and its old data has not been removed yet.
     pub(super) async fn lock_for_start(
         &self,
         group_id: u16,
@@ -132,8 +132,8 @@ impl HostedGroups {
         self.absent_groups.lock().groups_to_start.insert(group_id);
     }
 
-    /// Returns the groups passed to `request_start`, except those whose old data is not removed
-    /// yet.
+    /// Returns the groups whose start was requested, except those whose old data has not been
+    /// removed yet.
     pub(super) fn startable_groups(&self) -> Vec<MetaGroupId> {
         let absent_groups = self.absent_groups.lock();
         let can_start = |group_id: &&u16| {

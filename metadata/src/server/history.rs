@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::{Config, Delta};
 use tenfour_placement::{ClusterMap, MapDelta};
 use tenfour_types::{ConfigVersion, Epoch, Wire};
 
-/// Maximum number of deltas retained, for the map and for the config separately.
+/// Maximum number of deltas retained. The limit applies to the map and to the config separately.
 const DELTAS_MAX: usize = 256;
 
 /// Deltas between the versions that this replica has seen.
@@ -85,8 +85,8 @@ impl DeltaHistory {
 }
 
 impl<T: Serialize> DeltaChain<T> {
-    /// Appends a delta, and drops the oldest deltas as the limits require. `full_bytes` is the
-    /// encoded size of the new map or config.
+    /// Appends a delta, and drops the oldest deltas until the count and size limits are met.
+    /// `full_bytes` is the encoded size of the whole new map or config.
     fn push_and_trim(
         &mut self,
         (from_version, to_version): (u64, u64),

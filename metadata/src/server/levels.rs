@@ -3,14 +3,14 @@
 //! processes support a newer level.
 //!
 //! To learn the supported levels, the leader queries the metadata replicas, and reads the
-//! heartbeats of the storage nodes. A node that is down blocks the upgrade, since it may return
-//! with its old release. A node that is marked out (permanently failed) does not.
+//! heartbeats of the storage nodes. A node that is down blocks the raise, since it may return with
+//! its old release. A node that is marked out (permanently failed) does not.
 //!
-//! Other clients, typically gateways, send their level when they connect. The leader sees all
-//! gateways, because each gateway connects to every replica in turn.
+//! Other clients, typically gateways, send their highest supported level when they connect. The
+//! leader sees all gateways, because each gateway connects to every replica in turn.
 //!
-//! After the upgrade, an older process that connects gets a version error instead of responses that
-//! it might not understand.
+//! Once the level is raised, an older process that connects gets a version error instead of
+//! responses that it might not understand.
 
 use crate::raft_types::Replica;
 use crate::server::ReplicaCore;
@@ -35,11 +35,11 @@ pub(super) struct FeatureLevels {
     /// The cluster's level, as applied on this replica.
     cluster_level: AtomicU16,
     node_levels: Mutex<BTreeMap<NodeId, Level>>,
-    /// Number of open connections from clients whose highest supported feature level is below this
-    /// process's.
+    /// Number of open connections from older clients, which support only a lower feature level than
+    /// this process does.
     older_client_count: AtomicUsize,
-    /// Descriptions of the processes that block an upgrade; `None` until this replica has become
-    /// the leader and checked all processes.
+    /// Descriptions of the processes that prevent raising the level. `None` until this replica has
+    /// become the leader and checked all processes.
     blocker_descriptions: Mutex<Option<Vec<String>>>,
 }
 

@@ -55,7 +55,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 /// Default size limit of the log archive, which keeps purged Raft log entries for lagging replicas.
-/// The archive also never uses more than a sixteenth of its disk's free space.
+/// The archive is also limited to a sixteenth of its disk's free space.
 pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
 /// Interval between checks for failed groups and for logs that need a checkpoint.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,24 +72,25 @@ pub struct MetadataServerConfig {
     /// The cluster's shared secret.
     pub cluster_key: ClusterKey,
     pub listen_address: SocketAddr,
-    /// Advertised addresses of all known replicas, including this one.
+    /// Advertised addresses of all known replicas, including this one, by replica id.
     pub peers: BTreeMap<u64, HostPort>,
     /// Additional replica addresses to contact, discovered after `peers` was configured.
     pub discovered_peers: Vec<HostPort>,
     /// Data directory.
     pub dir: PathBuf,
-    /// Number of metadata groups at bootstrap, not counting group 0. More can be added later by
+    /// Number of object metadata groups to create at bootstrap. More can be added later by
     /// splitting a group.
     pub index_group_count: u16,
     /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. The replica
     /// bootstraps only if no peer reports an existing cluster and the data directory holds no
     /// cluster state.
     pub may_bootstrap: bool,
-    /// Paths of files, outside `dir`, that record that the cluster has been bootstrapped. The
+    /// Paths of marker files, outside `dir`, that show that the cluster has been bootstrapped. The
     /// replica creates them after bootstrap, and never bootstraps again while one of them exists.
     pub bootstrap_markers: Vec<PathBuf>,
-    /// Whether a replica whose store is lost or damaged rejoins automatically. It then chooses a
-    /// new id and replaces its old self in the membership, so `id` is only its initial id.
+    /// Whether this replica rejoins automatically if its store is lost or damaged. It then chooses
+    /// a new id, which replaces the old id in the Raft membership. `id` is thus only its initial
+    /// id.
     pub replace_lost: bool,
     /// The first user of a new cluster. Required for bootstrap.
     pub root_user: Option<User>,
@@ -100,16 +101,17 @@ pub struct MetadataServerConfig {
     /// Time without a heartbeat after which a down node is marked out and its shards are rebuilt
     /// elsewhere. With `None`, only an operator can mark a node out.
     pub node_out_after: Option<Duration>,
-    /// Time without contact after which a gateway's lease is ended, so that it no longer blocks
-    /// garbage collection. With `None`, only an operator can end a silent gateway's lease.
+    /// Time without contact after which a gateway's lease is ended. The lease protects the
+    /// gateway's uncommitted writes from garbage collection. With `None`, only an operator can end
+    /// a silent gateway's lease.
     pub gateway_out_after: Option<Duration>,
     /// Raft timeouts and intervals.
     pub timing: RaftTiming,
-    /// Number of log entries that a group keeps from before its last checkpoint (flush of its
-    /// tables). Slightly lagging replicas catch up from these entries.
+    /// Number of log entries that a group keeps from before its last checkpoint, so that slightly
+    /// lagging replicas can catch up. A checkpoint is a flush of the group's tables.
     pub log_retained_entries: u64,
-    /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A
-    /// returning replica needs no snapshot if the archive still has the entries that it lacks.
+    /// Size limit of the archive of purged log entries, across all groups. A replica that has been
+    /// offline needs no snapshot if the archive still has the entries that it lacks.
     pub log_archive_bytes: u64,
     /// Builds the response for machines that present a join token. With `None`, join requests are
     /// rejected.
@@ -183,7 +185,7 @@ pub(crate) struct ReplicaCore {
     hello: Hello,
     peer_links: Arc<PeerLinks>,
     groups: HostedGroups,
-    /// The metadata groups known at startup, except group 0.
+    /// The object metadata groups that were known at startup.
     startup_group_ids: Vec<MetaGroupId>,
     cluster_state: Arc<ClusterGroupState>,
     /// One lock per group, held during a membership change.
@@ -214,8 +216,8 @@ impl ReplicaCore {
         self.groups.cluster_group()
     }
 
-    /// Returns the metadata groups other than group 0 that were known at startup, including those
-    /// hosted on other replicas.
+    /// Returns the object metadata groups that were known at startup, including those hosted on
+    /// other replicas.
     fn startup_object_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
         self.startup_group_ids.iter().copied()
     }
@@ -242,9 +244,9 @@ impl ReplicaCore {
         ))
     }
 
-    /// Whether a split will create this group here, from the local copy of its parent group. If
-    /// not, the group can only be copied from other replicas. Call this only for a group that is
-    /// not running on this replica.
+    /// Returns whether a split will create this group here, from the local tables of its parent
+    /// group. Otherwise, the group can only be copied from other replicas. Call this only for a
+    /// group that is not running on this replica.
     fn will_be_created_by_split(&self, view: &ClusterView, group_id: MetaGroupId) -> bool {
         let may_host = |locations: &GroupLocations| locations.may_host(group_id, self.id);
         !self.groups.has_departed(group_id.0) && view.group_locations.as_ref().is_none_or(may_host)
@@ -336,8 +338,8 @@ impl MetadataServer {
         self.local_addr
     }
 
-    /// Waits until a Raft core, store or task has failed, and returns the reason. The process must
-    /// then exit, and may be restarted.
+    /// Waits until a Raft group, a store or a background task has failed, and returns the reason.
+    /// The process must then exit, and may be restarted.
     pub async fn wait_for_fatal_error(&self) -> String {
         let mut fatal_error_rx = self.core.fatal_error_tx.subscribe();
         match fatal_error_rx.wait_for(Option::is_some).await {
@@ -463,7 +465,7 @@ mod tests {
         assert_failed_leader_is_replaced(RaftGroup::inject_panic).await;
     }
 
-    /// The panicking task is spawned in the same way as the Raft core's replication tasks.
+    /// The panicking task is spawned in the same way as openraft's replication tasks.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn raft_subtask_panic_is_fatal() {
         assert_failed_leader_is_replaced(|group| {

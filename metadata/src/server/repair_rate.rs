@@ -21,7 +21,7 @@ pub(super) struct RepairRate {
 }
 
 impl RepairRate {
-    /// Records a sample. `bytes_by_node` holds the total that each node has repaired since its
+    /// Records a sample. `bytes_by_node` holds the bytes that each node has repaired since its
     /// process started.
     pub(super) fn record_sample(
         &mut self,

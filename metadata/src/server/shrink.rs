@@ -9,7 +9,7 @@ use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Free disk space that compaction must leave, because the replica exits if it cannot write its
-/// log. A metadata group split stops copying rows when free space drops below half of this value.
+/// log. For comparison, a metadata group split stops copying rows at half of this value.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Periodically compacts the tables of every local group. Runs until the replica stops.

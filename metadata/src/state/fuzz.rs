@@ -35,13 +35,15 @@ const ROW_KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The first byte of each step selects a query (`QUERY_TAG`) or a command (`COMMAND_TAG`).
 const QUERY_TAG: u8 = 0;
 const COMMAND_TAG: u8 = 1;
-/// Above these limits, computing a cluster map is too slow for millions of fuzzing runs.
+/// Limits on the size of the fuzzed cluster. Above them, computing a cluster map is too slow for
+/// millions of fuzzing runs.
 const PLACEMENT_GROUPS_MAX: u32 = 8;
 const OBJECT_GROUPS_MAX: u16 = 4;
 const NODES_OR_DISKS_MAX: usize = 24;
 
 /// Runs a sequence of commands and queries against a metadata group that stores objects. The group
-/// starts with two gateway leases, 1 and 2, because it accepts client commands only under a lease.
+/// accepts a client's commands only under a lease, which is a gateway's session. It therefore
+/// starts with leases 1 and 2 granted.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut test_group = InMemoryObjectGroup::new();
     for (fence_number, lease_id) in [(1, LeaseId(1)), (2, LeaseId(2))] {
@@ -182,8 +184,8 @@ impl InMemoryObjectGroup {
         );
     }
 
-    /// Applies a command. If it succeeds and is of a kind that is deduplicated by its id, applies
-    /// it again. The retry must return the same reply and write no rows.
+    /// Applies a command. Then retries it, if it succeeded and its kind is deduplicated by command
+    /// id. The retry must return the same reply and write no rows.
     fn apply_and_check_retry(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first_reply, _) = self.apply_command(envelope);
         let is_deduplicated = !matches!(
@@ -303,8 +305,8 @@ fn check_upload_key(key: &[u8]) -> bool {
     })
 }
 
-/// Checks that a version row round-trips. Unlike `check_round_trip`, does not check the encoded length,
-/// since a row that was stored with fewer attribute fields may grow when re-encoded.
+/// Checks that a version row round-trips. Unlike `check_round_trip`, this does not check the
+/// encoded length. A row that was stored with fewer attribute fields may grow when re-encoded.
 fn check_version_row(bytes: &[u8]) -> bool {
     let Ok(row) = VersionRow::decode(bytes) else {
         return false;
@@ -397,8 +399,8 @@ mod tests {
         }
     }
 
-    /// Builds a seed input with the commands that change object versions and all queries that read
-    /// them.
+    /// Builds a seed input that contains the commands that change object versions, and all queries
+    /// that read versions.
     fn versions_seed() -> Vec<u8> {
         let locked_attributes = Attributes {
             tags: vec![("a".into(), "b".into())],
@@ -469,8 +471,8 @@ mod tests {
                 },
             )
         };
-        // `first_version` is created by the first `PutVersion`, at log index 5. Entries 1 and 2
-        // grant the leases. Entries 3 and 4 are the `PutObject` and its retry.
+        // `first_version_id` is the version that the first `PutVersion` creates, at log index 5.
+        // Entries 1 and 2 grant the leases. Entries 3 and 4 are the `PutObject` and its retry.
         let (first_version_id, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
@@ -886,7 +888,7 @@ mod tests {
             ),
         ]);
         // Regression test: a `Fence::KeySlotOwners` with too few key slots used to stop every
-        // replica. A client can send any fence, so this must be handled.
+        // replica. A client can send any fence, so a malformed one must be rejected.
         let too_few_key_slots_seed = concat_steps(&[
             fence_step(3, Fence::KeySlotOwners(vec![OBJECT_GROUP_ID])),
             put_step(1, "k", 5),

@@ -1,8 +1,8 @@
 //! Builds and parses the row keys of the metadata tables. Each `Space` is a separate key space. All
 //! numbers are big-endian, so that byte order matches numeric order.
 //!
-//! If other fields follow an object key, the object key is escaped in a way that preserves order:
-//! `0x00` becomes `0x00 0xff`, and `0x00 0x00` terminates the key.
+//! If other fields follow an S3 object key within a row key, the object key is escaped: `0x00`
+//! becomes `0x00 0xff`, and `0x00 0x00` terminates it. This escaping preserves the sort order.
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
@@ -12,10 +12,10 @@ use tenfour_types::{
 
 /// Tags of the rows in `Space::State`. A tag is the first byte of a row key.
 ///
-/// Each comment below first names the metadata groups that store the row. Group 0 holds the cluster
-/// configuration, and groups 1..n hold object metadata. The comment then gives "rest of the key →
-/// value". If there is no arrow, it describes either the value of a row whose whole key is the tag,
-/// or the key of a row whose value is empty.
+/// The comment on each tag starts with the metadata groups that store the row. Group 0 holds the
+/// cluster configuration, and groups 1..n hold object metadata. "A → B" means that A follows the
+/// tag in the row key, and B is the value. Without an arrow, the tag is the whole key, and the
+/// comment describes the value.
 ///
 /// Terms:
 /// - A *fence* is a configuration change that group 0 propagates to the other groups.
@@ -23,6 +23,8 @@ use tenfour_types::{
 /// - A *key slot* is a hash bucket of object keys.
 /// - A *split* moves some of a group's key slots to a new group (the child).
 /// - An *epoch* is a version of the cluster map, which assigns shards to disks.
+/// - A *placement slot* is one shard position of a placement group.
+/// - A *manifest version* is the id of the command that wrote an object version.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const GROUP_HEAD: u8 = 1;
@@ -33,18 +35,19 @@ pub(super) mod tag {
     /// Groups 1..n: bucket → `BucketClosedState`.
     pub(in crate::state) const CLOSED_BUCKET: u8 = 4;
     /// Groups 1..n: epoch, placement group, shard index → the old and the new disk. A row exists
-    /// only if that epoch reassigned the shard position.
+    /// only if that epoch moved the placement slot to another disk.
     pub(in crate::state) const PLACEMENT_SLOT_MOVE: u8 = 5;
     /// Groups 1..n: the epochs whose `PLACEMENT_SLOT_MOVE` rows are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
-    /// Groups 1..n: a stripe that has overrides (shards stored outside their assigned disks).
+    /// Groups 1..n: stripe id → (empty). Marks a stripe that has placement overrides, which means
+    /// that some of its shards are not on their assigned disks.
     pub(in crate::state) const STRIPE_WITH_OVERRIDES: u8 = 7;
-    /// Groups 1..n: a disk that no longer accepts shards.
+    /// Groups 1..n: disk → (empty). Marks a disk that no longer accepts shards.
     pub(in crate::state) const CLOSED_DISK: u8 = 8;
     /// Groups 1..n: `StripeSelector`, stripe id → (empty). An entry of the stripe table's secondary
     /// index.
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
-    /// Groups 1..n: backfill progress of the stripe table's secondary index.
+    /// Groups 1..n: progress of the scan that adds existing stripes to the secondary index.
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
     /// Groups 1..n: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const OBJECT_GROUP_TIME: u8 = 11;
@@ -57,9 +60,11 @@ pub(super) mod tag {
     pub(in crate::state) const LIFECYCLE_PROGRESS: u8 = 14;
     /// Groups 1..n: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
-    /// Groups 1..n: the `UsageBackfillProgress`, which tracks the initial count of existing rows.
+    /// Groups 1..n: the `UsageBackfillProgress` of the scan that adds existing rows to the bucket
+    /// usage.
     pub(in crate::state) const USAGE_BACKFILL_PROGRESS: u8 = 16;
-    /// Groups 1..n: the `LeavingKeys` of a pending split.
+    /// Groups 1..n: the `LeavingKeys`, which are the object keys that a pending split will move to
+    /// the child.
     pub(in crate::state) const LEAVING_KEYS: u8 = 17;
     /// Groups 1..n: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
@@ -74,7 +79,7 @@ pub(super) mod tag {
     /// Groups 1..n: the `TrimProgress`. Present only while this group is deleting the rows that
     /// belong to another group after a split.
     pub(in crate::state) const TRIM_PROGRESS: u8 = 22;
-    /// Groups 1..n: child group → log index of the split.
+    /// Groups 1..n: child group → Raft log index at which it was split off.
     pub(in crate::state) const SPLIT_LOG_INDEX: u8 = 23;
     /// Groups 1..n: the `ShapeCounter`, which counts stripes by their number of data and parity
     /// shards.
@@ -103,13 +108,13 @@ pub(super) mod tag {
     pub(in crate::state) const FENCE: u8 = 38;
     /// Group 0: metadata group → the last fence that the group has committed.
     pub(in crate::state) const LAST_COMMITTED_FENCE: u8 = 39;
-    /// Group 0: reply sequence number → id of the command whose reply is stored. Used to evict the
-    /// oldest reply.
+    /// Group 0: reply sequence number → command id. Replies are stored for retried commands, and
+    /// these rows order them so that the oldest can be evicted.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
     /// Group 0: lost disk → id of its replacement.
     pub(in crate::state) const REPLACED_DISK: u8 = 41;
-    /// Group 0: placement group, shard index → the epoch in which that shard position last moved to
-    /// another disk. Kept until the position is repaired.
+    /// Group 0: placement group, shard index → the epoch in which that placement slot last moved to
+    /// another disk. Kept until the slot's shards have been repaired onto that disk.
     pub(in crate::state) const SLOT_MOVE_EPOCH: u8 = 42;
     /// Group 0: the `StateMark`, which lets nodes detect that the metadata was restored or
     /// reinitialized.
@@ -120,9 +125,9 @@ pub(super) mod tag {
     pub(in crate::state) const BACKUPS: u8 = 52;
     /// Group 0: the highest backup number at the time of the last restore.
     pub(in crate::state) const LAST_BACKUP_BEFORE_RESTORE: u8 = 53;
-    /// Group 0: a node that was removed.
+    /// Group 0: node → (empty). Marks a node that was removed.
     pub(in crate::state) const REMOVED_NODE: u8 = 44;
-    /// Group 0: a disk that was removed with its node.
+    /// Group 0: disk → (empty). Marks a disk that was removed with its node.
     pub(in crate::state) const REMOVED_DISK: u8 = 45;
     /// Group 0: the `RebalanceRate`.
     pub(in crate::state) const REBALANCE_RATE: u8 = 46;
@@ -147,8 +152,8 @@ pub(super) mod tag {
     pub(in crate::state) const SPLIT_THRESHOLD: u8 = 59;
     /// Group 0: the `FullBackups`.
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
-    /// Group 0: the `Locations` (which replicas host each group); absent while all replicas host
-    /// every group.
+    /// Group 0: the `GroupLocations`, which say which replicas host each group. Absent while all
+    /// replicas host every group.
     pub(in crate::state) const GROUP_LOCATIONS: u8 = 61;
     /// Group 0: config version → the `ConfigKey`s that changed in that version.
     pub(in crate::state) const CONFIG_LOG: u8 = 70;
@@ -230,8 +235,7 @@ pub(super) fn removed_disk(disk: DiskId) -> Vec<u8> {
     tagged_key(tag::REMOVED_DISK, &disk.0.to_be_bytes())
 }
 
-/// Key of the row that marks a stripe as having overrides (shards stored outside their assigned
-/// disks).
+/// Key of the row that marks a stripe as having placement overrides.
 pub(super) fn stripe_with_overrides(stripe: StripeId) -> Vec<u8> {
     tagged_key(tag::STRIPE_WITH_OVERRIDES, &stripe.to_bytes())
 }
@@ -294,7 +298,7 @@ pub(super) fn parse_stripe_index_entry(key: &[u8]) -> Option<(StripeSelector, St
 }
 
 /// Key prefix of an epoch's `PLACEMENT_SLOT_MOVE` rows. `group` narrows the prefix to one placement
-/// group. Adding `shard_index` gives a complete key.
+/// group. Passing `shard_index` as well gives a complete key.
 pub(super) fn placement_slot_moves(
     epoch: Epoch,
     group: Option<PlacementGroupId>,
@@ -363,14 +367,15 @@ pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
     row_key
 }
 
-/// Flag in the bucket id of a row key: the row is a noncurrent version or a delete marker.
+/// Flag bit in the bucket id of a row key. Marks the row as a noncurrent version or a delete
+/// marker.
 const NONCURRENT_BIT: u64 = 1 << 62;
-/// Flag in the bucket id of a row key: the row is a pointer, which locates a noncurrent version
-/// whose row key cannot be derived from its id. If `NONCURRENT_BIT` is also set, it locates an
-/// imported version; otherwise the null version.
+/// Flag bit in the bucket id of a row key. Marks the row as a pointer. A pointer locates a
+/// noncurrent version whose row key cannot be derived from its version id. If `NONCURRENT_BIT` is
+/// also set, that version was imported from another S3 store. Otherwise it is the null version.
 const POINTER_BIT: u64 = 1 << 61;
-/// Flag in the bucket id of a row key: the row is an import tombstone. It keeps an import from
-/// another S3 store from undoing a client's change to the key.
+/// Flag bit in the bucket id of a row key. Marks the row as an import tombstone, which keeps a
+/// running import from undoing a client's change to the object key.
 const TOMBSTONE_BIT: u64 = 1 << 60;
 
 /// Whether the bucket id is small enough not to collide with the flag bits above.
@@ -394,14 +399,14 @@ pub(super) fn noncurrent_version(bucket: BucketId, key: &str, version_id: Versio
     row_key
 }
 
-/// Prefix of the noncurrent versions of exactly this key.
+/// Row key prefix of the noncurrent versions of exactly this object key.
 pub(super) fn noncurrent_of_key(bucket: BucketId, key: &str) -> Vec<u8> {
     let mut row_key = noncurrent_of_prefix(bucket, key);
     row_key.extend_from_slice(&[0, 0]);
     row_key
 }
 
-/// Prefix of the noncurrent versions of all keys that start with `prefix`.
+/// Row key prefix of the noncurrent versions of all object keys that start with `prefix`.
 pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(8 + prefix.len() + 18);
     row_key.extend_from_slice(&(bucket.0 | NONCURRENT_BIT).to_be_bytes());
@@ -495,14 +500,14 @@ pub(super) fn upload(upload_tag: u8, bucket: BucketId, key: &str, upload: Upload
     row_key
 }
 
-/// Prefix of the uploads of exactly this key.
+/// Row key prefix of the uploads of exactly this object key.
 pub(super) fn uploads_of_key(upload_tag: u8, bucket: BucketId, key: &str) -> Vec<u8> {
     let mut row_key = uploads_of_prefix(upload_tag, bucket, key);
     row_key.extend_from_slice(&[0, 0]);
     row_key
 }
 
-/// Prefix of the uploads of all keys that start with `prefix`.
+/// Row key prefix of the uploads of all object keys that start with `prefix`.
 pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(1 + 8 + prefix.len() + 18);
     row_key.push(upload_tag);

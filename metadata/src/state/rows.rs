@@ -15,16 +15,15 @@ use tenfour_types::{
 
 use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
-/// Format version of all rows except object versions that have attributes. Part of the on-disk
-/// format. For `Manifest` and `StripeRow`, the row encoding is identical to the type's own wire
-/// encoding.
+/// Format version of every row, except the row of an object version that has attributes. Part of
+/// the on-disk format. `Manifest` and `StripeRow` are encoded identically in rows and on the wire.
 const ROW_FORMAT_VERSION: u8 = 1;
 /// Format version of a row that has attributes before its manifest. Part of the on-disk format from
 /// cluster feature level 3 on.
 const ROW_WITH_ATTRIBUTES_FORMAT_VERSION: u8 = 2;
-/// Number of zero bytes to append before retrying, if a version's attributes fail to decode.
-/// Attributes stored by an older release lack the newer trailing fields, and the padding makes
-/// those fields decode as empty.
+/// Number of zero bytes to append to a version's encoded attributes if they fail to decode. An
+/// older release stores attributes without the newer trailing fields. On the second attempt, the
+/// padding makes those fields decode as empty.
 const ATTRIBUTES_PADDING_BYTES: usize = 64;
 
 /// The header row of an object metadata group (any group but group 0, which holds the cluster
@@ -40,8 +39,8 @@ pub(super) struct GroupHead {
     pub(super) last_fence_number: u64,
     /// Cluster map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The oldest cluster map epoch that a commit may be based on. For each later epoch, this group
-    /// still stores the slot moves. A *slot move* reassigns one shard position of a placement group
+    /// The oldest cluster map epoch that a commit may be based on. This group still stores the slot
+    /// moves of all later epochs. A *slot move* reassigns one shard position of a placement group
     /// to another disk.
     #[serde(rename = "moves_kept_after")]
     pub(super) oldest_accepted_epoch: Epoch,
@@ -50,7 +49,7 @@ pub(super) struct GroupHead {
     /// Data that was overwritten or deleted at or below this log index has no readers left, and may
     /// be freed.
     pub(super) release_floor: u64,
-    /// Everything queued for release below this log index has been freed.
+    /// All data that was queued to be freed below this log index has been freed.
     pub(super) freed_below_index: u64,
 }
 
@@ -61,8 +60,8 @@ pub(super) struct LeaseRow {
     pub(super) ended_by_fence: Option<u64>,
     /// The gateway's latest report of which of its commands, stripes and reads have finished.
     pub(super) watermark: Watermark,
-    /// Replies are stored so that retried commands get the same result. Those of this lease's
-    /// commands below this sequence number have been removed.
+    /// Replies are stored so that a retried command gets the same result. The replies to this
+    /// lease's commands below this sequence number have been removed.
     pub(super) replies_pruned_below: u64,
 }
 
@@ -100,8 +99,10 @@ pub(super) struct CompletedVersionRow {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
     /// Log index of the overwrite or delete. Once `GroupHead::release_floor` reaches this index,
-    /// the version can no longer be read, because its data may already be partly freed. The value
-    /// is `u64::MAX` while the version is *pinned*, which means that a client still has it open.
+    /// the version can no longer be read, because its data may already be partly freed.
+    ///
+    /// The value is `u64::MAX` while the version is *pinned*, which means that a client still has
+    /// it open.
     pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -132,14 +133,15 @@ pub(super) enum ReleaseItem {
         upload_id: UploadId,
         part_numbers: Vec<u32>,
     },
-    /// The `LeaseRow` and stored replies of a lease that ended long ago. They are kept only for the
-    /// most recently ended leases.
+    /// The `LeaseRow` and stored replies of a lease that ended long ago. Only the most recently
+    /// ended leases keep these rows.
     Lease(LeaseId),
-    /// The slot moves of an old epoch. They are no longer needed, because commits based on earlier
-    /// cluster maps are rejected.
+    /// The slot moves of an old epoch. They are no longer needed, because commits based on a
+    /// cluster map from before that epoch are rejected.
     PlacementSlotMoves(Epoch),
-    /// Pins that are no longer needed, because their lease has ended or a split has moved their
-    /// object key to another group. `start` is the row key of the next pin to examine.
+    /// Pins (clients' holds on open versions) that are no longer needed. Either their lease has
+    /// ended, or their object key has moved to another metadata group in a split. `next_row_key` is
+    /// the row key of the next pin to examine.
     StalePins { next_row_key: Vec<u8> },
 }
 
@@ -190,8 +192,8 @@ pub(super) struct VersionRow {
 }
 
 impl VersionRow {
-    /// Encodes the row. A version with default attributes is encoded as a plain manifest, which
-    /// processes at cluster feature level 2 can read.
+    /// Encodes the row. A version with default attributes is encoded as a plain manifest, so that
+    /// processes at cluster feature level 2 can read it.
     pub(super) fn encode(&self) -> Result<Vec<u8>, TableError> {
         if self.attributes == Attributes::default() {
             return encode(&self.manifest);

@@ -1,4 +1,4 @@
-//! The checksum that prefixes each value in the log store.
+//! The checksum that prefixes each value in the Raft log store.
 
 pub(super) const CRC_BYTES: usize = 4;
 

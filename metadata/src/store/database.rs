@@ -54,8 +54,8 @@ pub(crate) struct LogDatabase {
 
 impl LogDatabase {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
-    /// return. Blocks on I/O, and waits if a previous process or handle still holds sled's file
-    /// lock.
+    /// return. Blocks on I/O. If a previous process or handle still holds sled's file lock, waits
+    /// for its release.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let io_error = |reason: String| StoreError::Io {
             dir: dir.to_owned(),
@@ -113,8 +113,8 @@ impl LogDatabase {
         Ok(database)
     }
 
-    /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled itself does not
-    /// call.
+    /// Makes all writes durable. Flushes sled, then calls `fdatasync`, because sled's flush does
+    /// not.
     pub(crate) fn flush_and_sync(&self) -> Result<(), StoreError> {
         self.db.flush().map_err(|error| self.sled_error(&error))?;
         self.data_file
@@ -123,7 +123,7 @@ impl LogDatabase {
         self.check_dir_exists()
     }
 
-    /// Fails if the database directory has been removed.
+    /// Fails if the database file has been unlinked, as when its directory was removed.
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.data_file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => Err(self
@@ -139,8 +139,8 @@ impl LogDatabase {
     }
 
     /// Returns the sled handle, and a function that syncs the database file. Call that function
-    /// after each flush. Metadata group 0 (the cluster configuration) uses both, because it stores
-    /// its tables in this database too.
+    /// after each flush. Metadata group 0 (the cluster configuration) needs these, because it
+    /// stores its state machine tables in this database too.
     pub(crate) fn sled_handle_and_sync_fn(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
@@ -179,7 +179,7 @@ impl LogDatabase {
         }
     }
 
-    /// Writes an entry. It is not durable until [`Database::flush_and_sync`] returns.
+    /// Writes an entry. It is not durable until [`LogDatabase::flush_and_sync`] returns.
     pub(crate) fn put_entry(
         &self,
         group_id: u16,
@@ -248,7 +248,7 @@ impl LogDatabase {
     }
 
     /// Reads the stored entries in `start_index..end_index`, with their encoded sizes. Omits the
-    /// final entry if it was only partly written, that is, if its last chunks are missing.
+    /// final entry if some of its trailing chunks were never written.
     pub(crate) fn read_entries(
         &self,
         group_id: u16,
@@ -262,7 +262,7 @@ impl LogDatabase {
         Ok(entries)
     }
 
-    /// Streaming version of [`Database::read_entries`].
+    /// Streaming version of [`LogDatabase::read_entries`].
     fn for_each_entry(
         &self,
         group_id: u16,
@@ -321,7 +321,7 @@ impl LogDatabase {
     }
 
     /// Loads and verifies the logs of all groups. Removes entries that a power failure left partly
-    /// written; these were never acknowledged.
+    /// written. Such entries were never acknowledged.
     pub(crate) fn recover_logs(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
         let mut logs_by_group: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records_tree {
@@ -438,7 +438,8 @@ impl LogDatabase {
         self.put_record(group_id, DEPARTURE_RECORD, departure)
     }
 
-    /// Loads what remains of a group that the replica has left: its vote and departure record.
+    /// Loads the vote and the departure record of a group that this replica has left. Nothing else
+    /// remains of such a group.
     pub(crate) fn load_departed_group(&self, group_id: u16) -> Result<LoadedLog, StoreError> {
         let (vote, departure) = (
             self.get_record(group_id, VOTE_RECORD)?,

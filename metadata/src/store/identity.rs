@@ -1,10 +1,12 @@
-//! A metadata replica's permanent identity, stored in a small file in its data directory, with a
-//! copy in the Raft log store.
+//! A metadata replica's permanent identity. It is stored in a small file in the replica's data
+//! directory, and again in the Raft log store.
 //!
-//! The file is written once, before the replica contacts any peer. Comparing it with the copy
-//! detects a log store that was removed, or replaced with another replica's. If a directory has no
-//! identity file, the replica is new and gets a new random [`ReplicaIdentity::incarnation`]. Its
-//! peers must then check that its replica id is not already in use.
+//! The file is written once, before the replica contacts any peer. Comparing it with the log
+//! store's copy detects a log store that was removed, or replaced with another replica's.
+//!
+//! If a directory has no identity file, the replica is new and gets a new random
+//! [`ReplicaIdentity::incarnation`]. Its peers must then check that its replica id is not already
+//! in use.
 
 use crate::store::{LogDatabase, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
@@ -116,8 +118,8 @@ impl ReplicaIdentity {
                 cluster: configured_identity.cluster_id,
             });
         }
-        // The stored group count may exceed the configured one: the replica may have been restored
-        // from a backup that was taken after metadata groups were split.
+        // The stored group count may exceed the configured one. That happens if the replica was
+        // restored from a backup that was taken after metadata groups were split.
         if stored_identity.object_group_count < configured_identity.object_group_count {
             return Err(IdentityError::GroupCountMismatch {
                 found: stored_identity.object_group_count,
@@ -130,9 +132,9 @@ impl ReplicaIdentity {
     /// Durably writes this identity to a new data directory, and returns the identity to use. Fails
     /// if the log store already holds Raft state or another replica's identity.
     ///
-    /// The copy in the log store is written first, so that the identity file never exists without
-    /// it. After a crash between the two writes, the next call returns that copy, with its original
-    /// incarnation number.
+    /// The log store's copy is written first, so that the identity file never exists without it.
+    /// After a crash between the two writes, the next call returns the log store's copy, with its
+    /// original `incarnation`.
     pub(crate) fn create(self, dir: &Path, database: &LogDatabase) -> Result<Self, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
@@ -157,8 +159,8 @@ impl ReplicaIdentity {
         };
         database.put_record(PROCESS_GROUP_ID, IDENTITY_RECORD, &identity)?;
         database.flush_and_sync()?;
-        // A limit of zero deletes any leftover archive of applied Raft entries. Those entries
-        // belong to a different log.
+        // Setting the limit to zero deletes any leftover archive of applied Raft entries. Those
+        // entries belong to an earlier incarnation's log.
         database.archive_segments().set_limit(0);
         let temp_path = dir.join("identity.new");
         let mut file = File::create(&temp_path).map_err(io_error)?;

@@ -1,4 +1,4 @@
-//! State loaded from the log store at replica startup.
+//! The Raft state that a metadata replica loads from its log store at startup.
 
 use crate::raft_types::{LogId, Vote};
 use crate::store::recent_entries::RecentEntries;
@@ -14,7 +14,7 @@ pub(crate) struct Departure {
     pub(crate) is_cleaned_up: bool,
 }
 
-/// A group's state in the log store.
+/// One metadata group's state in the log store.
 #[derive(Default)]
 pub(crate) struct LoadedLog {
     pub(crate) vote: Option<Vote>,

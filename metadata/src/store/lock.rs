@@ -1,4 +1,4 @@
-//! Waits for the lock on sled's database file.
+//! Waits until sled's database file is no longer locked by a previous owner.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! openraft's log storage for one metadata group: a cache of the newest entries on top of the sled
-//! database.
+//! openraft's log storage for one metadata group. The log is stored in the sled database, and its
+//! newest entries are also cached in memory.
 //!
 //! Invariant: appended entries are readable immediately, but are acknowledged only after the writer
 //! thread has synced them to disk. The cache holds a contiguous tail of the log, so that a healthy
@@ -33,8 +33,8 @@ const READ_BATCH_ENTRIES: u64 = 64;
 /// Estimated size of an entry, excluding its batch of commands.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// A group's log and vote. When the log is truncated through one handle, all clones made before the
-/// truncation stop returning entries.
+/// A handle to a group's log and vote. When the log is truncated through one handle, all clones
+/// made before the truncation stop returning entries.
 ///
 /// This is needed because openraft keeps a leader's replication readers running after the replica
 /// loses leadership. If the new leader then truncates and rewrites the log, those readers must not
@@ -47,7 +47,7 @@ pub(crate) struct LogStore {
     log_state: Arc<Mutex<InMemoryLogState>>,
     appended_bytes: Arc<AtomicU64>,
     /// The log's truncation count when this handle was created, or when it last truncated the log.
-    /// Reads return nothing if the log's count differs.
+    /// Reads return nothing if the log has been truncated since then.
     seen_truncation_count: u64,
     vote: Arc<Mutex<Option<Vote>>>,
     /// Last entry known to be committed. Not persisted: openraft rediscovers it after a restart.
@@ -60,7 +60,8 @@ struct InMemoryLogState {
     /// Index of the first entry in the log, whether or not it is cached.
     first_index: u64,
     last_purged: Option<LogId>,
-    /// The latest purge, if it has not been persisted yet. Equal to `last_purged` when set.
+    /// The last entry removed by a purge that has not been persisted yet. When set, it equals
+    /// `last_purged`.
     pending_purge: Option<LogId>,
     last_log_id: Option<LogId>,
     cache: RecentEntries,
@@ -94,8 +95,8 @@ impl LogStore {
     /// openraft sets a vote's `committed` flag once a quorum has granted the vote. This function
     /// keeps the vote but clears that flag, so that a restarted leader does not resume leadership.
     /// A resumed leader would continue in its old term, and would treat only the already applied
-    /// entries as committed. Linearizable reads would then miss acknowledged writes that are later
-    /// in the log.
+    /// entries as committed. Linearizable reads would then miss writes that were acknowledged but
+    /// are not yet applied.
     pub(crate) fn new(
         group_id: u16,
         database: Arc<LogDatabase>,
@@ -137,7 +138,7 @@ impl LogStore {
 
     /// Makes the log consistent with state machine tables that were copied from another replica.
     /// `last_applied` is the last entry applied to those tables, so it is committed. If the local
-    /// entry at that index differs, the log is truncated from there.
+    /// log has a different entry at that index, the log is truncated from there.
     pub(crate) async fn reconcile_with_copied_tables(
         &mut self,
         last_applied: Option<LogId>,
@@ -249,7 +250,8 @@ impl LogStore {
                 database.read_entries(group_id, batch_start, batch_end)
             })
             .await;
-            // A concurrent purge or truncation may have caused a partial read.
+            // A concurrent purge or truncation may have removed entries during the read. If so,
+            // discard the result.
             if !self
                 .log_state
                 .lock()
@@ -270,8 +272,9 @@ impl LogStore {
         Ok(collector.entries)
     }
 
-    /// Adds cached entries to `collector`. If it next needs entries that are only on disk, returns
-    /// their index range instead. Holds the lock throughout, because appends evict cached entries.
+    /// Adds cached entries to `collector`. If the next entries that it needs are only on disk,
+    /// returns their index range instead. Holds the state lock throughout, because a concurrent
+    /// append could evict cached entries.
     fn extend_from_cache(&self, collector: &mut EntryCollector) -> Option<Range<u64>> {
         let log_state = self.log_state.lock();
         if collector.is_complete()
@@ -286,9 +289,10 @@ impl LogStore {
     /// Persists a pending purge. Must be called before every other write.
     ///
     /// Purges are deferred because openraft requests one before it has finished installing a
-    /// snapshot. It issues no other write during the installation. A crash during the installation
-    /// therefore leaves the old state machine tables with their complete log. If the crash comes
-    /// after the installation but before the next write, openraft repeats the purge at startup.
+    /// snapshot. openraft issues no other write during the installation, so the purge stays
+    /// pending. A crash during the installation therefore leaves the old state machine tables with
+    /// their complete log. If the crash comes after the installation but before the next write,
+    /// openraft repeats the purge at startup.
     async fn persist_pending_purge(&self) -> Result<(), StorageError> {
         let group_id = self.group_id;
         let Some(last_purged) = self.log_state.lock().pending_purge.take() else {
@@ -459,7 +463,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// The purge is persisted later, by [`LogStore::persist_pending_purge`].
+    /// Purges in memory only. [`LogStore::persist_pending_purge`] persists the purge later.
     async fn purge(&mut self, last_purged: LogId) -> Result<(), StorageError> {
         let mut log_state = self.log_state.lock();
         log_state.cache.drop_before(last_purged.index + 1);

@@ -3,12 +3,12 @@
 //! and are compared with the logs at startup.
 //!
 //! sled treats a record with a bad checksum as the end of its own write-ahead log, and silently
-//! drops everything after it. A voter that forgets what it acknowledged breaks Raft, so the marks
-//! are updated after every flush.
+//! drops everything after it. Raft is unsafe if a voter forgets what it has acknowledged. The marks
+//! are therefore updated after every flush.
 //!
 //! Invariant: a mark is never ahead of the log store. Marks are normally written without a sync. A
-//! power failure may therefore leave older, lower marks, which is safe. Before the log is
-//! truncated, the group's mark must be lowered and synced.
+//! power failure may therefore leave older, lower marks, which is safe. Before a group's log is
+//! truncated, its mark must be lowered and synced.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -61,8 +61,9 @@ impl MarksFile {
             }
         }
         // Older releases write the marks of all groups to the first block. If a group appears both
-        // there and in a later block, an older release wrote the file last, so the later block is
-        // stale. Decode the blocks in reverse, so that the first block wins.
+        // there and in a later block, an older release must have been the last to write the file.
+        // The later block is then stale. Decode the blocks in reverse, so that the first block
+        // wins.
         let marks_by_group = blocks
             .iter()
             .rev()
@@ -75,8 +76,8 @@ impl MarksFile {
         })
     }
 
-    /// Writes all marks, without a sync. The state that they record must already be durable in the
-    /// log store.
+    /// Writes all marks, without a sync. The votes and log indexes in them must already be durable
+    /// in the log store.
     pub(super) fn write_marks(&self) -> io::Result<()> {
         let last_block_number = self
             .marks_by_group
@@ -154,7 +155,7 @@ impl MarksFile {
     }
 }
 
-/// Returns a copy of the block whose first four bytes hold the checksum of the rest.
+/// Returns a copy of `block`, with its first four bytes replaced by the checksum of the rest.
 pub(crate) fn with_checksum(block: &[u8]) -> Vec<u8> {
     let payload = block.get(CRC_BYTES..).unwrap_or_default();
     [&checksum(&[], payload)[..], payload].concat()

@@ -2,14 +2,15 @@
 //!
 //! All metadata groups share the database and its single writer thread. That thread writes all
 //! pending requests, then flushes and syncs them together. On Linux, sled's flush does not reach
-//! the disk, so a write is acknowledged only after both `flush` and `fdatasync` on sled's file. No
-//! value exceeds `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are
-//! never synced. Every value has a CRC, and all are verified when the store is opened.
+//! the disk, so a write is acknowledged only after both `flush` and `fdatasync` on sled's file.
+//!
+//! No value exceeds `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that
+//! are never synced. Every value has a CRC, and all CRCs are verified when the store is opened.
 //!
 //! A corrupt store is never repaired. A replica that lost any of its log must not vote, so it
-//! rejoins as a learner under a new id. sled silently drops everything after a corrupt record. To
-//! detect such a loss, the [`mark`] module records each group's last durable log index in a
-//! separate file.
+//! rejoins as a learner under a new id. Such a loss can be silent, because sled drops everything
+//! after a corrupt record. To detect it, the [`mark`] module records each group's last durable log
+//! index in a separate file.
 //!
 //! Applied entries stay in the [`archive`] for a while, for replicas that need to catch up.
 
@@ -56,7 +57,7 @@ pub enum StoreError {
     /// durable.
     #[error("the log store in {} failed: {reason}", dir.display())]
     Io { dir: PathBuf, reason: String },
-    /// The writer thread panicked or stopped, or it failed to encode an entry or to write the
+    /// The writer thread panicked, stopped, failed to encode an entry, or failed to write the
     /// durability marks (see the `mark` module). As with `Io`, nothing is retried, and
     /// unacknowledged writes may or may not be durable.
     #[error("failed to write the Raft log: {reason}")]

@@ -23,8 +23,8 @@ impl RecentEntries {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Extends `collector` from the cache. If the next entries that it needs are only on disk, adds
-    /// nothing and returns their range.
+    /// Adds cached entries to `collector`. If the next entries that it needs are only on disk, adds
+    /// nothing and returns their index range.
     pub(super) fn copy_into_collector(&self, collector: &mut EntryCollector) -> Option<Range<u64>> {
         let first_cached_index = self.first_index().unwrap_or(u64::MAX);
         let Some(offset) = collector.next_index.checked_sub(first_cached_index) else {

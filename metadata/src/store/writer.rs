@@ -2,8 +2,11 @@
 //! metadata groups in the process, so that they can share one sync.
 //!
 //! The thread writes all pending requests, flushes and syncs once, and only then acknowledges them.
-//! Between flushes, it deletes purged entries in small batches. After an error or a panic in sled,
-//! the thread acknowledges nothing more. Waiting callers get the error, and the process must exit.
+//! A purge request only records the last purged log id. The thread deletes the purged entries
+//! later, in small batches.
+//!
+//! After an error or a panic in sled, the thread acknowledges nothing more. Waiting callers get the
+//! error, and the process must exit.
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
@@ -122,8 +125,8 @@ impl Writer {
         Arc::clone(&self.failure)
     }
 
-    /// Queues a request. Returns `false` if the writer thread has exited; the request's completion
-    /// sender is then dropped.
+    /// Queues a request. If the writer thread has exited, drops the request with its completion
+    /// sender, and returns `false`.
     pub(crate) fn try_enqueue(&self, request: WriteRequest) -> bool {
         self.request_sender.send(request).is_ok()
     }
@@ -185,8 +188,8 @@ struct WriterThread {
     database: Arc<LogDatabase>,
     marks_file: MarksFile,
     failure: Arc<WriterFailure>,
-    /// Purges whose entries have not all been deleted yet. Each is a group id and an exclusive end
-    /// index: the group's entries below that index must be deleted.
+    /// Purges whose entries have not all been deleted yet. Each is a group id and a log index. The
+    /// group's entries below that index must be deleted.
     pending_deletions: VecDeque<(u16, u64)>,
     flush_count: u64,
     flush_latency: Arc<Histogram>,
@@ -282,8 +285,8 @@ impl WriterThread {
                         self.marks_file
                             .lower_mark(*group_id, 0)
                             .map_err(io_to_store_error)?;
-                        // Cancel the group's pending purges: if the replica rejoins, its new log
-                        // may start below the purged index.
+                        // Cancel the group's pending deletions. If the replica rejoins, its new log
+                        // may start below the purged index, and they would delete its new entries.
                         self.pending_deletions
                             .retain(|(purge_group_id, _)| purge_group_id != group_id);
                         self.database.remove_log(*group_id)?;
@@ -314,9 +317,9 @@ impl WriterThread {
 }
 
 impl WriterThread {
-    /// Updates each group's *durability mark*, which is its last durable log index and vote. The
-    /// marks are kept in a file outside sled, so that they reveal at startup whether sled has lost
-    /// data. `batch` must already be synced.
+    /// Updates the *durability marks* after `batch` has been synced. A group's mark is its last
+    /// durable log index and vote. The marks are kept in a file outside sled, so that they reveal
+    /// at startup whether sled has lost data.
     fn update_durability_marks(&mut self, batch: &[WriteRequest]) -> std::io::Result<()> {
         for request in batch {
             match request {
@@ -352,8 +355,8 @@ impl WriterThread {
                     let mark = self.marks_file.marks_by_group.entry(*group_id).or_default();
                     mark.last_durable_index = mark.last_durable_index.max(Some(last_purged.index));
                 }
-                // The group's log has been removed. Reset its mark again, because an append earlier
-                // in this batch may have just raised the mark.
+                // The group's log has been removed. `write_batch` has already reset its mark, but
+                // an earlier append in this loop may have raised the mark again.
                 WriteRequest::RecordDeparture {
                     group_id,
                     departure,

@@ -108,7 +108,8 @@ impl ChangeLog {
     }
 
     /// Creates a file whose first record starts at log index `first_index`. First deletes the files
-    /// that it supersedes, and the oldest files beyond `FILES_MAX`.
+    /// that the new one supersedes. Also deletes the oldest files, so that at most `FILES_MAX`
+    /// remain.
     fn create_file(&self, first_index: u64) -> io::Result<File> {
         fs::create_dir_all(&self.dir)?;
         let files = self.list_files()?;
@@ -129,9 +130,9 @@ impl ChangeLog {
         Ok(file)
     }
 
-    /// Returns the keys changed by the entries in `(base_index, last_index]`. The result may also
-    /// include keys changed by adjacent entries. Returns `None` unless all entries in that range
-    /// were recorded.
+    /// Returns the keys changed by the Raft log entries in `(base_index, last_index]`. The result
+    /// may also include keys changed by adjacent entries. Returns `None` unless all entries in that
+    /// range were recorded.
     pub(super) fn changed_since(
         &self,
         base_index: u64,
@@ -265,8 +266,8 @@ struct ChangeRecord {
 }
 
 impl ChangeRecord {
-    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which can only
-    /// result from a bug: the record's hash has already been verified.
+    /// Passes each key to `visitor`. Returns `None` if the record is malformed. Only a bug can
+    /// cause that, because the record's hash has already been verified.
     fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.encoded_keys, Vec::new());
         while !rest.is_empty() {
@@ -353,7 +354,7 @@ fn read_exact_or_eof(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<bool
 /// Callback for each changed key.
 pub(super) type KeyVisitor<'a> = dyn FnMut(Space, &[u8]) -> Result<(), TableError> + 'a;
 
-/// The keys changed by a range of log entries.
+/// The row keys changed by a range of Raft log entries.
 pub struct ChangedKeys {
     files: Vec<File>,
     /// The range of log indexes is `(base_index, last_index]`.

@@ -14,8 +14,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Tracks the known damage of one *generation*: a fjall database directory that holds a metadata
-/// group's tables.
+/// Tracks the known damage of one *generation*. A generation is a directory with a fjall database
+/// that holds a metadata group's tables.
 pub(super) struct DamageTracker {
     /// Marker file that describes the damage.
     damage_marker_path: PathBuf,
@@ -44,8 +44,8 @@ impl DamageTracker {
         self.damage_reason.get().map(String::as_str)
     }
 
-    /// Runs `read_fn`, and records any damage that it reveals. A panic counts as damage: fjall panics
-    /// on corruption that its checks miss.
+    /// Runs `read_fn`, and records any damage that it reveals. A panic counts as damage, because
+    /// fjall panics on corruption that its checks miss.
     pub(super) fn read_and_detect_damage<T>(
         &self,
         read_fn: impl FnOnce() -> fjall::Result<T>,
@@ -68,8 +68,8 @@ impl DamageTracker {
         });
     }
 
-    /// Converts a write error. If it is `Poisoned`, marks the tables as suspect, because that error
-    /// hides a cause that may be corruption.
+    /// Converts a write error to a `TableError`. If the error is `Poisoned`, also marks the tables
+    /// as suspect, because its hidden cause may be corruption.
     pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker_path, "");
@@ -77,8 +77,8 @@ impl DamageTracker {
         store_error(error)
     }
 
-    /// Converts a compaction error. A compaction also reads, so any damage that the error reveals
-    /// is recorded.
+    /// Converts a compaction error to a `TableError`. A compaction reads data as well as writing
+    /// it, so its error may reveal damage. Any such damage is recorded.
     pub(super) fn on_compaction_error(&self, error: fjall::Error) -> TableError {
         if is_damage(&error) {
             self.record_damage(&error.to_string());
@@ -103,7 +103,7 @@ impl DamageTracker {
     }
 }
 
-/// Converts an error that does not indicate damage.
+/// Converts a fjall error that does not indicate damage to a `TableError`.
 pub(super) fn store_error(error: fjall::Error) -> TableError {
     TableError::Store(error.to_string())
 }

@@ -1,14 +1,14 @@
 //! The on-disk store of a metadata group that holds object metadata (every group except group 0).
 //! It is one fjall LSM database, with a keyspace for each `Space`.
 //!
-//! Each commit is one batch in fjall's journal (its write-ahead log), without a sync. A
+//! Each commit is written as one batch to fjall's journal (its write-ahead log), without a sync. A
 //! *checkpoint* syncs the journal. After a crash, the tables hold all commits up to the last
 //! checkpoint, and possibly later ones. Lost commits are replayed from the Raft log.
 //!
 //! The journal is also synced before a memtable is flushed. Flushed data is therefore never newer
 //! than the end of an intact journal. If newer flushed data is found at startup, the journal has
-//! lost commits. The rows of those commits are missing from the keyspaces that had not been
-//! flushed, so the store reports damage.
+//! lost commits. Keyspaces are flushed separately, so the others may lack the rows of those
+//! commits. The store then reports damage.
 //!
 //! Each installed Raft snapshot creates a new database, called a *generation*, in the directory
 //! `gen-<n>`. The file `CURRENT` holds the current `n`. An install writes and syncs the next
@@ -17,8 +17,8 @@
 //! next start.
 //!
 //! The store's directory may also hold the marker files `gen-<n>.damaged` and `gen-<n>.doubted`
-//! ([`DamageTracker`]). Its subdirectory `changed/` records the keys changed by each Raft log entry
-//! ([`ChangeLog`]).
+//! (see [`DamageTracker`]). The subdirectory `changed/` records the keys changed by each Raft log
+//! entry (see [`ChangeLog`]).
 
 use super::change_log::{ChangeLog, ChangedKeys};
 use super::damage::{DamageTracker, is_damage, store_error};
@@ -50,19 +50,19 @@ const CACHE_BYTES: u64 = 32 << 20;
 const MEMTABLE_BYTES: u64 = 8 << 20;
 /// Maximum total journal size per group. fjall accepts no lower limit.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
-/// Number of flush and compaction threads per group.
+/// Number of flush and compaction threads (workers) per group.
 ///
-/// fjall 3 can deadlock with any number of workers. The workers share a queue that holds 1,000
-/// messages. While a memtable is over its size limit, every commit queues a request to *rotate* it
-/// (seal it and start a new one). The queue fills if 1,000 commits happen while the worker is busy
-/// with one compaction, or with one flush of another keyspace. A worker that rotates a memtable
-/// then sends a flush request to the same queue, and blocks because the queue is full. If no other
-/// worker drains the queue, fjall deadlocks.
+/// Left to itself, fjall 3 can deadlock with any number of workers. The workers share a queue that
+/// holds 1,000 messages. While a memtable is over its size limit, every commit queues a request to
+/// *rotate* it (seal it and start a new one). The queue fills if 1,000 commits happen while the
+/// worker is busy with one compaction or flush. After rotating a memtable, a worker sends a flush
+/// request to the same queue, and blocks if the queue is full. If no other worker drains the queue,
+/// fjall deadlocks.
 ///
-/// More workers only make the deadlock rarer, since all of them can be rotating at once. With two
-/// or more workers, one also busy-waits while another compacts.
+/// More workers only make the deadlock rarer, since all of them can be rotating at once. They also
+/// waste CPU, because one worker busy-waits while another compacts.
 ///
-/// The committing thread therefore rotates memtables itself
+/// To avoid the deadlock, the committing thread rotates memtables itself
 /// ([`Generation::rotate_full_memtables`]). Each rotation sends one message, and at most four
 /// memtables wait for a flush. The queue thus never fills, and one worker is enough.
 const WORKER_THREADS: usize = 1;
@@ -115,8 +115,8 @@ impl FjallStore {
         self.commit(changes)
     }
 
-    /// Returns the keys changed by the entries in `(base_index, last_index]`, or `None` unless this
-    /// replica recorded all those entries.
+    /// Returns the keys changed by the Raft log entries in `(base_index, last_index]`. Returns
+    /// `None` if the change log does not cover all those entries.
     pub(crate) fn changed_keys(
         &self,
         base_index: u64,
@@ -217,10 +217,10 @@ impl FjallStore {
 
     fn consistent_view(&self) -> SnapshotView {
         let generation = self.current_generation.load_full();
-        // The order of the next two lines matters. If a commit is in progress at the second line,
-        // the view uses `pre_commit_snapshot`, which hides the whole commit. If a commit ends
-        // between the two lines, the view uses `newest_snapshot`, which has all of that commit's
-        // changes.
+        // The order of the next two lines keeps a partial commit from being visible. If a commit is
+        // in progress at the second line, the view uses `pre_commit_snapshot`, which hides the
+        // whole commit. If a commit ends between the two lines, the view uses `newest_snapshot`,
+        // which has all of that commit's changes.
         let newest_snapshot = generation.database.snapshot();
         let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
         SnapshotView {
@@ -298,9 +298,9 @@ struct Generation {
     number: u64,
     is_obsolete: AtomicBool,
     damage_tracker: Arc<DamageTracker>,
-    /// A fjall snapshot taken just before the commit in progress, if there is one. Readers use it
-    /// until the commit ends, because a concurrent flush or compaction could otherwise expose part
-    /// of the commit.
+    /// While a commit is in progress, a fjall snapshot from just before it. Readers use this
+    /// snapshot until the commit ends, because a concurrent flush or compaction could otherwise
+    /// expose part of the commit.
     pre_commit_snapshot: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,

@@ -7,8 +7,8 @@ use fjall::SeqNo;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// For each keyspace with memtables waiting to be flushed, stores the keyspace's highest flushed
-/// sequence number and the time when that number was first observed.
+/// Tracks each keyspace that has memtables waiting to be flushed. Stores the keyspace's highest
+/// flushed sequence number, and the time when that number was first observed.
 #[derive(Default)]
 pub(super) struct FlushStallMonitor(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 

@@ -1,5 +1,6 @@
-//! Tracks the current generation of a metadata group's tables, and removes old ones. A generation
-//! is a directory with one fjall database. Each installed snapshot starts a new generation.
+//! Tracks the current generation of a metadata group's tables, and removes old generations. A
+//! generation is a directory with one fjall (LSM) database. Each installed Raft snapshot starts a
+//! new generation.
 
 use super::TableError;
 use super::damage::DamageTracker;

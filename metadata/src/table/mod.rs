@@ -42,8 +42,8 @@ pub(crate) use tombstones::CompactionThresholds;
 use std::io::Read;
 use thiserror::Error;
 
-/// A key space. Each table has several, and each key space is a separate ordered map. The
-/// discriminant is stored on disk.
+/// One of the key spaces of a `Table`. Each key space is a separate ordered map. The discriminant
+/// is stored on disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Space {
@@ -58,8 +58,8 @@ pub enum Space {
     /// - the progress of moving object keys to other groups;
     /// - the stripe table's secondary index.
     State = 1,
-    /// Stored replies, for deduplicating retried commands. A reply is kept until the sender reports
-    /// that it will not retry any command up to that sequence number.
+    /// Stored replies, for deduplicating retried commands. A reply is kept until the command's
+    /// sender reports that it will no longer retry that command or any earlier one.
     Replies = 2,
     /// Object versions. Noncurrent versions and delete markers are in a separate key range from
     /// current versions.
@@ -107,8 +107,8 @@ impl Space {
     }
 }
 
-/// A table is unreadable, unwritable or corrupt. This error is fatal for the replica. It does not
-/// represent the rejection of a command.
+/// A table is unreadable, unwritable or corrupt. This error is fatal for the replica. It is never
+/// used to reject a command.
 #[derive(Debug, Error)]
 pub enum TableError {
     #[error("the metadata storage engine failed: {0}")]

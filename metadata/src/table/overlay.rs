@@ -54,8 +54,8 @@ impl IntoIterator for Changes {
 pub struct Overlay<'a, T: Table + ?Sized> {
     base_table: &'a T,
     changes: Changes,
-    /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the
-    /// same few rows.
+    /// Caches the [`Space::State`] rows read from the base table, because every command of a batch
+    /// reads the same few rows. A `None` value means that the row does not exist.
     state_cache: RefCell<RowChanges>,
 }
 

@@ -5,8 +5,8 @@
 //! Reads use only the mirror. A reader holds the mirror's lock, so it never sees a partial commit.
 //!
 //! Large values are split into chunks, because sled stores values above `SLED_VALUE_BYTES_MAX` in
-//! separate files that it never syncs. Each key in the tree consists of the key space's number, the
-//! row key and a chunk number.
+//! separate files that it never syncs. A chunk's key in the tree has three parts: the number of the
+//! row's key space ([`Space`]), the row key and the chunk number.
 //!
 //! sled's own flush does not make writes durable, so the caller supplies a `sync_fn` that syncs
 //! sled's file.
@@ -25,13 +25,12 @@ const CHUNK_BYTES_MAX: usize = SLED_VALUE_BYTES_MAX - 2048;
 /// Size of the chunk number at the end of each sled key. The chunk count at the start of each sled
 /// value has the same size.
 const CHUNK_NUMBER_BYTES: usize = 2;
-/// Chunks per batch when installing a snapshot.
+/// Number of chunks at which a snapshot install applies its sled batch and starts a new one.
 const INSTALL_BATCH_CHUNKS: usize = 256;
 
 /// Makes sled's writes durable. Called after sled's own flush.
 pub type SyncFn = Arc<dyn Fn() -> std::io::Result<()> + Send + std::marker::Sync>;
 
-/// The tables of group 0.
 pub struct SledStore {
     database: sled::Db,
     store_name: String,
@@ -222,7 +221,7 @@ fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-/// Loads all rows of a tree. A row with missing chunks means that the tree is corrupt.
+/// Loads all rows of a tree. Reports corruption if a row lacks any of its chunks.
 fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut chunks_by_row: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
     let mut chunk_counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();

@@ -21,16 +21,16 @@ const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
-/// Value length that marks a deleted row. It appears only in incremental backups, which use the
-/// same stream format.
+/// Special value of a row's `value length` field that marks the row as deleted. It appears only in
+/// incremental backups, which use the same stream format.
 const TOMBSTONE_VALUE_LEN: u32 = u32::MAX;
 /// Maximum key length in any store.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// A chunk is written out when it reaches this size.
 const CHUNK_TARGET_BYTES: usize = 256 << 10;
 /// Maximum chunk size that the reader accepts. One large row can push a chunk beyond
-/// `CHUNK_TARGET_BYTES`. It cannot reach this limit, because a row is at most a few times the size
-/// of a Raft entry.
+/// `CHUNK_TARGET_BYTES`. A valid chunk still stays below this limit, because a row is at most a few
+/// times the size of a Raft entry.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -70,8 +70,8 @@ pub fn write_snapshot(
     writer.finish()
 }
 
-/// Returns the digest that a snapshot of `table` would have. Replicas at the same log index have
-/// the same digest.
+/// Returns the digest that a snapshot of `table` would have. Replicas that have applied the Raft
+/// log up to the same index have the same digest.
 pub fn digest(table: &(impl Table + ?Sized)) -> Result<[u8; HASH_BYTES], TableError> {
     Ok(write_snapshot(table, &mut std::io::sink())?.digest)
 }
@@ -180,9 +180,9 @@ fn running_hash(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
 pub(super) type SnapshotRowVisitor<'a> =
     dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
 
-/// Reads a snapshot, and visits each chunk's rows once the chunk is verified. The whole stream is
-/// intact only if this returns `Ok`, so the caller must be able to discard the rows already
-/// visited.
+/// Reads a snapshot, and calls `visit` for each row once the row's chunk is verified. A later chunk
+/// may still turn out to be corrupt, so the caller must be able to discard the visited rows if this
+/// fails.
 pub(super) fn read_snapshot(
     input: &mut dyn Read,
     visit: &mut SnapshotRowVisitor<'_>,
@@ -193,8 +193,8 @@ pub(super) fn read_snapshot(
     })
 }
 
-/// Reads a stream whose header must start with `magic`. Passes each verified chunk to the callback,
-/// which must return the number of rows in the chunk.
+/// Reads a stream whose header must start with `magic`. Passes each verified chunk to
+/// `process_chunk`, which must return the number of rows in the chunk.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],

@@ -1,4 +1,5 @@
-//! Tests of overlays, snapshots and crash recovery.
+//! Tests of overlays, snapshots and crash recovery. An overlay buffers uncommitted changes on top
+//! of a table.
 //!
 //! `FjallStore` keeps its fjall LSM database in a directory `gen-<n>` (a generation). Installing a
 //! snapshot starts a new generation, and the file `CURRENT` names the one in use.
@@ -152,7 +153,7 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
         store.read(|table| Ok(snapshot_bytes(table))).unwrap(),
         snapshot
     );
-    // A view taken before an install keeps its contents.
+    // A view that `freeze` returned before a snapshot install keeps its contents.
     store
         .install(&mut snapshot_bytes(&MemoryTable::default()).as_slice())
         .unwrap();
@@ -276,8 +277,7 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
                     == expected_snapshot_by_commit[&last_applied],
                 "the recovered state should be exactly that of commit {last_applied}"
             );
-            // Replaying the log from the recovered commit gives the same state as without the
-            // crash.
+            // Replaying the lost commits gives the same state as if there had been no crash.
             for replayed_commit in last_applied + 1..=commit_number {
                 reopened_store
                     .commit(changes_for_commit(replayed_commit))
@@ -430,9 +430,9 @@ fn memtables_are_flushed_despite_busy_worker() {
             store
                 .commit(one_row_per_space(other_spaces, 0, 7_900_000))
                 .unwrap();
-            // Start a flush of the first key space's memtable. While it runs, fill the memtables of
-            // all other key spaces. Those memtables are then over the size limit during each of the
-            // small commits that follow.
+            // Start a flush of the first key space's memtable. While the flush runs, fill the
+            // memtables of all other key spaces. Each of the small commits that follow then finds
+            // those memtables over their size limit.
             store
                 .commit(one_row_per_space(first_space, 0, 9_000_000))
                 .unwrap();

@@ -1,9 +1,9 @@
 //! Compacts the keyspaces of a fjall LSM database, to reclaim the disk space of deleted rows.
 //!
 //! fjall records a deletion as a small tombstone. It merges the tombstone with its row only when an
-//! LSM level grows too large. Splitting a metadata group deletes half of its rows, but even that
-//! many tombstones are too small to trigger a compaction. The files would never shrink, and every
-//! listing would have to skip the deleted rows and their tombstones.
+//! LSM level grows too large. Splitting a metadata group deletes half of the group's rows, but the
+//! tombstones take too little space to trigger a compaction. The files would never shrink, and
+//! every listing would have to skip the deleted rows and their tombstones.
 //!
 //! This module therefore forces compaction in small steps. It runs fjall's own leveled strategy
 //! with small level sizes.
@@ -18,8 +18,8 @@ use std::sync::Arc;
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
 /// Maximum number of SSTables of one level that fjall merges at once.
 const MERGE_SSTABLES_MAX: u64 = 50;
-/// Size ratio of each LSM level to the one above it. It is far below 1, so that every level is over
-/// its target size and all data moves down to the last level.
+/// Ratio of each LSM level's target size to that of the level above it. The ratio is far below 1,
+/// so that every level exceeds its target size and all data moves down to the bottom level.
 const LEVEL_RATIO: f32 = 0.01;
 
 /// Limits that decide when a keyspace is compacted.
@@ -28,7 +28,7 @@ pub(crate) struct CompactionThresholds {
     /// Number of tombstones that triggers a compaction. Tombstones that earlier compactions could
     /// not remove are not counted.
     pub(super) min_tombstones: u64,
-    /// Maximum size of each LSM level except the last. It is also the target size of an SSTable.
+    /// Maximum size of every LSM level except the bottom one. Also the target size of an SSTable.
     ///
     /// One merge processes up to [`MERGE_SSTABLES_MAX`] times this size, so a small value keeps
     /// merges short. During a long merge, flushed SSTables would pile up in level 0. Commits stall
@@ -66,8 +66,8 @@ impl TombstoneCompactor {
         std::mem::take(&mut self.has_obsolete_files)
     }
 
-    /// Compacts part of a keyspace, if it has many tombstones. Returns whether anything was merged,
-    /// in which case there may be more to do. Blocks during the merge.
+    /// Compacts part of a keyspace if it has many tombstones, and blocks until that is done.
+    /// Returns whether anything was merged. If so, another call may merge more.
     pub(super) fn compact_step_if_needed(
         &mut self,
         database: &Database,
@@ -105,11 +105,13 @@ impl TombstoneCompactor {
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = result.is_ok() && tree.current_version().id() != lsm_version_before;
-        // Give up on the remaining tombstones in two cases:
-        // - The merge failed. A retry would fail again, and leave its partial output on disk until
-        //   the next restart.
-        // - Nothing was merged, although fjall was idle. If fjall was compacting, a retry may
-        //   succeed, because fjall locks the SSTables that it is merging.
+        // Count the remaining tombstones as unremovable in two cases:
+        // - The merge failed. A retry would fail again, and leave partial output until the next
+        //   restart.
+        // - Nothing was merged, although fjall was idle.
+        //
+        // If fjall was running its own compaction, it may have locked the SSTables, so a retry may
+        // succeed.
         let overlapped_fjall_compaction = was_fjall_compacting || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !overlapped_fjall_compaction) {
             *unremovable_count = tombstone_count;

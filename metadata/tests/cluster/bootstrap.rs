@@ -222,7 +222,8 @@ async fn root_user_is_required_only_until_bootstrap_completes() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop_replica(1).await;
-    // Without bootstrap markers, the replica's store is enough to show that the cluster exists.
+    // Even without bootstrap markers, the replica knows from its store that the cluster exists, so
+    // it needs no root user.
     let config_without_markers = MetadataServerConfig {
         bootstrap_markers: Vec::new(),
         ..config_without_root

@@ -52,7 +52,8 @@ async fn config_loaded_in_pages_is_consistent_despite_concurrent_changes() {
         Err(ClusterRejection::IdentityTooLarge)
     );
 
-    // Documents `a` and `z` are on the first and the last page, and always change together.
+    // Document `a` is on the first page, and document `z` is on the last. They always change
+    // together, so a consistent load sees the same value in both.
     let write_a_and_z = async |value: u32| {
         set_iam_documents(
             &metadata,

@@ -65,16 +65,16 @@ fn corrupt_sstable_files(replica_dir: &Path, group: MetaGroupId, keyspace_dir_na
     assert!(damaged_file_count > 0);
 }
 
-/// Waits until all replicas hold the same rows, restarting any that fail. Also checks that the
-/// voters are still replicas 1, 2 and 3. A replica that had discarded its store would have rejoined
-/// under a new id.
+/// Waits until all replicas hold the same rows, and restarts any replica that fails. Also checks
+/// that the voters are still replicas 1, 2 and 3. This shows that no replica discarded its store,
+/// because it would have rejoined under a new id.
 async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
         loop {
             cluster.restart_failed_replicas().await;
-            // `digests` may list a replica several times: under its own address, and under those of
-            // the test proxies in front of it. Use only its own address.
+            // `digests` may list a replica several times, because the test proxies in front of it
+            // have addresses too. Use only the entry for the replica's own address.
             let digests = metadata.table_digests(group).await;
             let digest_at = |address: &std::net::SocketAddr| {
                 let host_port = tenfour_types::HostPort::from(*address);
@@ -184,9 +184,9 @@ async fn replica_joins_child_group_despite_damaged_child_tables() {
     for number in 0..60u8 {
         writer.put_object(&format!("key-{number}"), number).await;
     }
-    // Stop replica 3 to keep the split pending. A split moves part of a parent group's keys to a
-    // new child group. It cannot finish until every replica has copied the parent's tables for the
-    // child.
+    // A split moves some of a parent group's keys to a new child group. It cannot finish until
+    // every replica has copied the parent's tables for the child. Stop replica 3 to keep the split
+    // pending.
     cluster.stop_replica(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
     let child_group = start_split(metadata, writer.group_of("key-7")).await;

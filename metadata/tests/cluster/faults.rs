@@ -63,7 +63,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     writer.put_object("twice", 2).await;
 
     // Require two fast failovers in a row, to show that one election does not delay the next. A
-    // busy machine may miss the time limit, so allow retries.
+    // failover may take too long on a busy machine, so allow several attempts.
     let mut consecutive_fast_failovers = 0;
     for attempt in 1.. {
         max_latency_ms.store(0, Ordering::Relaxed);
@@ -131,8 +131,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         {
             break (cluster, writer, group, leader_id);
         }
-        // The test needs a group that has the same leader as group 0. On a busy machine there may
-        // be none, so try again with a new cluster.
+        // The test needs a group of objects that has the same leader as group 0, the configuration
+        // group. On a busy machine there may be none, so try again with a new cluster.
         cluster.stop_all().await;
     };
     let key = (0..)
@@ -289,8 +289,8 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
 
     let new_leader_id = wait_for_leader(&writer.metadata, group).await;
     if new_leader_id != old_leader_id {
-        // Partition the third replica during a write, so that only the old and the new leader have
-        // the last entry. When the new leader stops, only the old leader can then win the election.
+        // Partition the third replica during a write, so that it misses the last log entry. When
+        // the new leader then stops, only the old leader can win the election.
         let third_replica_id = 6 - old_leader_id - new_leader_id;
         cluster.set_partitioned(third_replica_id, true);
         write_next_key(3).await;
@@ -315,8 +315,8 @@ async fn returning_replica_catches_up_from_log_archive() {
     for number in 0..90 {
         writer.put_object(&key_for(number), 2).await;
     }
-    // Purge the Raft logs beyond replica 3's position. Purged entries remain in the log archive, so
-    // replica 3 should catch up from there without a snapshot.
+    // Purge the entries that replica 3 is missing from the Raft logs. Purged entries are kept in
+    // the log archive, so replica 3 should catch up from there without a snapshot.
     let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
         let group_statuses = status
             .group_statuses()
@@ -358,8 +358,8 @@ async fn returning_replica_catches_up_from_log_archive() {
         "replica 3 should catch up without a snapshot"
     );
 
-    // Replica 3 has caught up. Once replica 1 is stopped, every write needs replica 3, which may
-    // also become the leader.
+    // Stop replica 1, so that every write needs replica 3 for a majority. Replica 3 may also become
+    // the leader.
     cluster.stop_replica(1).await;
     for number in 0..90 {
         assert_eq!(writer.read_etag_byte(&key_for(number)).await, Some(2));
@@ -392,7 +392,7 @@ async fn data_survives_full_restart() {
             Some(number)
         );
     }
-    // The client and lease from before the restart still work.
+    // The client from before the restart still works, and so does its lease for command ids.
     writer.put_object("key-0", 200).await;
     assert_eq!(restarted_writer.read_etag_byte("key-0").await, Some(200));
 }

@@ -1,8 +1,8 @@
 //! A test cluster of metadata replicas in temporary directories. Each pair of replicas talks
 //! through a proxy, which can simulate a network partition.
 //!
-//! The replicas run several Raft groups (metadata groups). Group 0 holds the cluster configuration,
-//! and the other groups hold objects.
+//! The replicas run several Raft groups (metadata groups). Group 0 holds the cluster configuration.
+//! The other groups (index groups) hold objects.
 
 use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,8 +84,8 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares three replicas without starting them. A `log_retained_entries` below 2,000 also
-    /// disables the archive of purged log entries, so that lagging replicas need snapshots.
+    /// Prepares three replicas without starting them. If `log_retained_entries` is below 2,000,
+    /// purged log entries are not archived, so a lagging replica needs a snapshot to catch up.
     pub async fn new_unstarted(log_retained_entries: u64) -> Self {
         Self::new_unstarted_with_replicas(3, log_retained_entries).await
     }
@@ -305,7 +305,7 @@ impl Cluster {
     }
 }
 
-/// Returns a metadata group that has the same leader as group 0, and that leader's replica id.
+/// Returns an index group that has the same leader as group 0, and that leader's replica id.
 pub async fn group_sharing_leader_with_group_0(metadata: &Metadata) -> Option<(MetaGroupId, u64)> {
     let leader_id = wait_for_leader(metadata, MetaGroupId(0)).await;
     for group in metadata.index_groups() {
@@ -461,7 +461,6 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
 /// order in which they start. Transfer N waits until `allowed_count` is at least N.
 pub struct SnapshotGate {
     pub started_count: watch::Sender<u64>,
-    /// Number of transfers allowed to proceed.
     pub allowed_count: watch::Sender<u64>,
 }
 
@@ -521,7 +520,8 @@ struct Proxy {
     address: SocketAddr,
     partition_flag: Arc<watch::Sender<bool>>,
     reset_signal: Arc<Notify>,
-    /// Throttles and counts the traffic from the connecting replica to the upstream replica.
+    /// Throttles and counts the traffic towards the upstream, which is the replica behind the
+    /// proxy.
     upstream_shaper: Arc<TrafficShaper>,
 }
 

@@ -169,9 +169,7 @@ async fn move_resumes_after_replica_restarts() {
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
     // Split the moved group. The new child group must be created on the replicas that now host the
-    // parent.
-    //
-    // Then enable automatic balancing, which must spread the groups evenly across the replicas.
+    // parent. Afterwards, automatic balancing must spread the groups evenly across the replicas.
     let child_group = start_split(&metadata, group).await;
     wait_until_split_finishes(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[2, 3, 4]).await;
@@ -228,8 +226,7 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
     // and keep it down until the child group has moved from replica 2 to replica 4.
     cluster.stop_replica(2).await;
     cluster.start_replica(3).await.unwrap();
-    // `connect` returns once a majority of the replicas is available. The client itself is not
-    // needed.
+    // Call `connect` only to wait until a majority of the replicas is available.
     drop(cluster.connect().await);
     wait_until_split_finishes(&mut cluster, &metadata).await;
     metadata

@@ -191,8 +191,8 @@ async fn every_replica_can_lose_its_store_and_rejoin_in_turn() {
         error.to_string().contains("belongs to replica 5"),
         "{error}"
     );
-    // A replica configured with an unrelated id (9) must not start from this directory either. The
-    // directory could be a copy, and two replicas would then vote under id 5.
+    // A replica configured with an unrelated id (9) must not start from this directory either. If
+    // the directory were a copy, two replicas would vote under id 5.
     let mut config = cluster.server_config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
@@ -264,8 +264,8 @@ async fn client_survives_migration_of_all_replicas() {
             .await
             .unwrap();
         writer.put_object(&format!("moved-{old_id}"), 1).await;
-        // Wait until the client knows of the membership change. To detect that, add a user after
-        // the change, and wait for the user to appear in the client's configuration.
+        // Wait until the client knows of the membership change. Add a user now: once that user
+        // appears in the client's configuration, the client has also seen the earlier change.
         let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
@@ -294,8 +294,8 @@ async fn client_survives_migration_of_all_replicas() {
         cluster.stop_replica(old_id).await;
         writer.put_object(&format!("stopped-{old_id}"), 1).await;
     }
-    // All replicas that the client was configured with are now gone, so it relies on those that it
-    // discovered. It must survive losing one of those too.
+    // All replicas that the client was configured with are now gone, so it relies on the replicas
+    // that it discovered. It must keep working when one of those stops too.
     new_replicas.remove(0).shutdown().await;
     writer.put_object("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
@@ -367,8 +367,8 @@ async fn rejoin_survives_concurrent_removal_of_old_replica_id() {
     cluster.stop_replica(3).await;
     std::fs::remove_dir_all(cluster.replica_dir(3)).unwrap();
 
-    // Allow snapshot transfers one at a time, and stop once the replica has joined group 0. The
-    // replica is then still waiting to join the other groups.
+    // Allow snapshot transfers one at a time, until the rejoining replica is a voter in group 0. At
+    // that point it is still waiting to join the other groups.
     cluster.snapshot_gate.allowed_count.send_replace(0);
     cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -533,8 +533,8 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Triggers a log purge. For each metadata group except group 0, waits until some follower has
-/// purged beyond the group's last log index in `earlier_status`.
+/// Triggers a log purge, and waits for it in every metadata group except group 0. A group is done
+/// when one of its followers has purged past the last log index that `earlier_status` shows for it.
 async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.request_checkpoints().await;

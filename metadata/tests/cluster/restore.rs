@@ -185,7 +185,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             .await;
     }
     // Keep creating buckets while the backup runs. The backup must then cope with configuration
-    // changes that group 0 has not yet forwarded to the other groups.
+    // changes that group 0 has committed, but not yet forwarded to the other groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -340,8 +340,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(reply, Err(IndexRejection::Locked));
         command_ticket.mark_decided();
     }
-    // The restore ends all earlier gateway leases. Once group 0 has told the other groups, they
-    // reject commands sent under those leases. New leases must get ids that were never used before.
+    // The restore ends all earlier gateway leases. Once group 0 has forwarded that change, the
+    // other groups reject commands sent under those leases. New leases must get ids that were never
+    // used before.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old_lease_put = writer.put_command(
@@ -408,8 +409,8 @@ async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
         writer
             .put_object(&format!("new-{backup_number}"), backup_number as u8)
             .await;
-        // Restart a different replica before each backup, so that at least one restart affects a
-        // leader.
+        // Restart a different replica before each backup, so that at least one of the restarted
+        // replicas is a leader.
         let restarted_replica_id = backup_number - 1;
         cluster.stop_replica(restarted_replica_id).await;
         writer.put_object("meanwhile", backup_number as u8).await;

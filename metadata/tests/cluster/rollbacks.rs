@@ -10,9 +10,9 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
 const OBJECT_COUNT: u8 = 50;
 
-/// Starts a cluster, writes objects, and leaves only replica 1 running. No other replica has those
-/// objects. Replica 3 was down during the writes, and replica 2's directory is rolled back to a
-/// copy taken before the writes.
+/// Starts a cluster and writes objects that only replica 1 ends up holding. Replica 3 is down
+/// during the writes. Afterwards, replica 2's directory is rolled back to a copy taken before the
+/// writes. Only replica 1 is left running.
 async fn start_cluster_with_rollback() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;

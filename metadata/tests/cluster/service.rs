@@ -1,7 +1,8 @@
 //! Tests of the metadata service's guarantees to its clients while all replicas are healthy.
 //!
-//! A gateway sends commands under a lease. It periodically publishes watermarks, which tell the
-//! service which of its commands and reads have completed.
+//! A gateway registers with the service by acquiring a lease, and sends its commands under that
+//! lease. It periodically publishes watermarks, which tell the service which of the gateway's
+//! commands and reads have completed.
 
 use crate::harness::{
     Cluster, NODE_DOWN_AFTER, ObjectWriter, ROOT_ACCESS_KEY, TIMEOUT, cluster_key, fetch_status,
@@ -653,8 +654,9 @@ async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // Publishing the watermarks tells the group that the read has ended. Each time, the group frees
-    // only some of the overwritten data, depending on its load. Repeat until none is left.
+    // Publishing the watermarks tells the metadata group that the read has ended. After each
+    // publication, the group frees only some of the overwritten data, depending on its load. Repeat
+    // until none is left.
     let deadline = Instant::now() + TIMEOUT;
     while query_unfreed_data().await != IndexResponse::PendingRelease(None) {
         assert!(
@@ -759,8 +761,8 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let keepalive_age = Duration::from_millis(status.holder_silence_ms[&lease.id()]);
     assert!(keepalive_age <= published_at.elapsed(), "{keepalive_age:?}");
     assert!(!lease.is_ended());
-    // End the lease without telling its holder. The holder sends no commands, so it can find out
-    // only from the response to its keepalive.
+    // End the lease without telling the client that holds it. That client sends no commands, so it
+    // can find out only from the response to a keepalive. `publish_watermarks` sends one.
     let end_lease_command = ClusterCommand::EndLease { lease: lease.id() };
     metadata
         .cluster_command(end_lease_command)

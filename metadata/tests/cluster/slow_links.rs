@@ -49,7 +49,8 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
     cluster.stop_replica(3).await;
     drop(cluster.connect().await);
     // Write concurrently, so that many commands are batched into each log entry. Sending such a
-    // large entry over the slow link takes longer than openraft's timeout.
+    // large entry over the slow link takes longer than the RPC timeout of the Raft library
+    // (openraft).
     let writes =
         (0..OBJECT_COUNT).map(|number| put_with_filler_header(&writer, format!("key-{number}")));
     futures::stream::iter(writes)

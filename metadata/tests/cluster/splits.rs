@@ -1,4 +1,4 @@
-//! Tests of splitting metadata Raft groups while clients write, read and list. A split moves part
+//! Tests of splitting metadata Raft groups while clients write, read and list. A split moves some
 //! of a parent group's keys to a new child group.
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT};
@@ -317,8 +317,8 @@ async fn split_is_exclusive_cancellable_and_waits_for_stopped_replica() {
     assert!(reply.is_err(), "{reply:?}");
 
     // The next split reuses the cancelled split's child group id. Replicas 1 and 2 still have
-    // tables under that id. They must not use those tables, which were copied from a different
-    // parent group.
+    // tables under that id. They must not use those tables, because the cancelled split copied them
+    // from a different parent group.
     start_split(metadata, MetaGroupId(1)).await;
     cluster.start_replica(3).await.unwrap();
     wait_until_split_finishes(&mut cluster, &writer.metadata).await;

@@ -3,11 +3,11 @@
 //!
 //! - A *copy* is one shard as stored on one disk.
 //! - A *slot* is one shard position of a placement group. The map assigns each slot to a disk.
-//! - A *placement override* is an entry in a stripe's row that puts a shard on another disk than
-//!   its slot's.
+//! - A *placement override* is an entry in a stripe's row. It records that a shard is not on its
+//!   slot's disk, and names the disk that holds it.
 //!
 //! Invariant: the decision to tombstone a copy always uses a cluster map that was fetched after the
-//! stripe rows. Such a map can be newer than a row, which is safe for two reasons:
+//! stripe rows. The map may therefore be newer than a row. This is safe for two reasons:
 //!
 //! - When a slot moves to another disk, the map shows the move as complete only after every
 //!   metadata group has committed it.
@@ -150,7 +150,7 @@ fn is_copy_needed(
     }
 }
 
-/// A deliberate bug that the simulation tests must detect. It treats an uncommitted stripe as
+/// A deliberate bug that the simulation tests must detect: an uncommitted stripe is treated as
 /// garbage after a timeout.
 #[cfg(feature = "planted-bugs")]
 mod by_clock {

@@ -4,9 +4,9 @@
 //! - A *slot* is one shard position of a placement group.
 //! - A shard's *home disk* is the disk to which the cluster map assigns its slot.
 //!
-//! Nearly all copies are on their home disk. One metadata query lists the stripes in the disk's
-//! placement groups, and so covers thousands of copies. Only the remaining copies need a lookup per
-//! stripe.
+//! Nearly all copies are on their home disk. To recognise them, one metadata query lists the
+//! stripes in the disk's placement groups. That query covers thousands of copies. Only the
+//! remaining copies need a separate lookup of their stripe.
 //!
 //! Invariant: a copy is filtered out only if [`GcWorker::classify_copies`] would also keep it.
 
@@ -55,9 +55,9 @@ impl GcWorker {
         home_slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, GcError> {
-        // The `StripeIds` query is not available at the first cluster feature level. Also skip the
-        // filter if a test has enabled the deliberate bug `VerifiedCopyNotPinned`, which the filter
-        // would hide.
+        // Skip the filter at the first cluster feature level, which lacks the `StripeIds` query.
+        // Also skip it if a test has enabled the deliberate bug `VerifiedCopyNotPinned`, because
+        // the filter would hide that bug.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }

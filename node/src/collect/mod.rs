@@ -9,8 +9,8 @@
 //!
 //! - A copy of a stripe that has no row in the stripe table and never will. Either the stripe was
 //!   never committed, or its object was deleted or replaced and has no readers left.
-//! - A surplus copy, whose shard is on another disk according to the stripe's row. Such copies are
-//!   left by hedged writes, by slot moves, and by repairs that return a shard to its home disk.
+//! - A surplus copy: the stripe's row says that the shard is on another disk. Such copies are left
+//!   by hedged writes, by slot moves, and by repairs that return a shard to its home disk.
 //!
 //! Only the metadata ([`StripeState`] and the map) decides what is garbage, never a clock.
 //!
@@ -23,12 +23,12 @@
 //! - A copy on its shard's home disk is kept as long as the stripe row exists, even if the row
 //!   points to another disk.
 //! - Nothing is tombstoned if the metadata service has lost its state or was rolled back since the
-//!   last sweep of the disk (see `trust`).
+//!   last sweep of the disk. To detect this, each disk stores the id of the metadata state and each
+//!   metadata group's applied Raft log index (see the `trust` module).
 //!
-//! A round starts only if something has changed since the last round. The collector does not
-//! persist its progress, so it scans everything again after a restart. To detect lost or
-//! rolled-back metadata, each disk stores the id of the metadata state and its applied Raft log
-//! indexes.
+//! A round starts only if the metadata, the cluster map or a disk's shard count has changed since
+//! the last round. The collector does not persist its progress, so it scans everything again after
+//! a restart.
 //!
 //! [`StripeState`]: tenfour_metadata_client::api::index::StripeState
 
@@ -133,11 +133,11 @@ enum GcError {
 type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
 /// Sweeps that are waiting for an unresponsive disk. They are left running, because cancelling one
 /// would release its `lock_for_tombstoning` guard. The node could then tell repair that a copy
-/// exists while its tombstone is still being written.
+/// exists while that copy's tombstone is still being written.
 type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<SweepStats, GcError>>>;
 
-/// The state that determines a round's result. While it is unchanged, another round would find no
-/// new garbage.
+/// Everything that determines a round's result. As long as these values do not change, another
+/// round would find no new garbage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RoundInputs {
     state_mark: StateMark,
@@ -175,8 +175,8 @@ impl GcWorker {
         }
     }
 
-    /// Sweeps all disks, unless nothing has changed since the last round. Returns the `RoundInputs`
-    /// fetched before the sweep.
+    /// Sweeps all disks, unless the inputs equal `previous_round_inputs`. Returns the inputs as
+    /// they were before the round started.
     async fn run_round_if_inputs_changed(
         self: &Arc<Self>,
         disks: &DisksToSweep,
@@ -257,7 +257,7 @@ impl GcWorker {
             }
             applied_indexes.insert(meta_group_id, response.applied_index);
         }
-        // Only disks in service are swept.
+        // Count shards only on the disks in service, because the other disks are not swept.
         let disks_in_service = disks
             .iter()
             .filter(|(_, store)| store.is_fully_functional());

@@ -1,8 +1,8 @@
 //! Sweeps one disk: scans all its stored shards (*copies*), and tombstones the garbage in batches.
 //!
-//! Invariant: the sweep holds the disk's tombstoning lock from a batch's final metadata query until
-//! the batch's tombstones are durable. While the lock is held, this node cannot tell repair that a
-//! copy on the disk exists.
+//! Invariant: the sweep holds the disk's tombstoning lock from the last metadata query for a batch
+//! until that batch's tombstones are durable. While the lock is held, this node cannot tell repair
+//! that a copy on the disk exists.
 
 use super::classify::MapSource;
 use super::misplaced::DiskSlots;
@@ -59,8 +59,8 @@ impl DiskSweep<'_> {
             sweep_stats.unknown_copy_count += classification.unknown_count;
             garbage_candidates.extend(classification.garbage_copies);
             cursor = page.next_cursor;
-            // Write tombstones in batches. An on-disk tombstone record has a fixed size, and can
-            // list about seventy copies.
+            // Write tombstones in batches to save space: an on-disk tombstone record has a fixed
+            // size, and can list about seventy copies.
             while garbage_candidates.len() >= TOMBSTONE_BATCH_SIZE
                 || (cursor.is_none() && !garbage_candidates.is_empty())
             {

@@ -4,9 +4,9 @@
 //! classify every stored shard as garbage. One that was rolled back would classify everything
 //! written after the rollback point as garbage.
 //!
-//! To detect this, each metadata state has a random id, called its *mark* ([`StateMark`]). Each
-//! disk stores the mark that it first saw, together with each metadata group's applied Raft log
-//! index. These values are the disk's *metadata incarnation*.
+//! To detect both cases, each metadata state has a random id, called its *mark* ([`StateMark`]).
+//! Each disk stores the mark that it first saw, together with each metadata group's applied Raft
+//! log index. These values are the disk's *metadata incarnation*.
 //!
 //! Garbage collection on a disk is suspended if the service has a different mark, or if an applied
 //! index has gone backwards. It resumes when an operator confirms that the new state references
@@ -36,8 +36,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     disks: &OpenDisks,
     metadata: &Metadata,
 ) -> Result<Option<DiskId>, MetadataError> {
-    // Bypass the cached map. If it dates from before the reinitialisation, its epoch is higher than
-    // that of any map from the new service. A refresh would then never replace it.
+    // Bypass the cached map, which may date from before the reinitialisation. Such a map has a
+    // higher epoch than any map from the new service, so a refresh would never replace it.
     let map = match metadata
         .cluster_query(ClusterQuery::Map {
             known_epoch: Epoch(0),
@@ -120,8 +120,8 @@ impl DiskSweep<'_> {
     /// Returns the disk's metadata incarnation, or `None` if the current metadata state is not
     /// trusted.
     ///
-    /// Adopts the current state by storing a new incarnation in two cases: the disk has none yet,
-    /// or an operator has confirmed this state.
+    /// If the disk has no incarnation yet, or an operator has confirmed the current state, the disk
+    /// adopts that state: a new incarnation is stored and returned.
     pub(super) async fn load_or_adopt_incarnation(
         &self,
     ) -> Result<Option<MetadataIncarnation>, GcError> {
@@ -134,8 +134,8 @@ impl DiskSweep<'_> {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // The bitwise complement of the mark means that this state was rolled back.
-            // `verify_and_advance_incarnation` stores it when an applied index goes backwards.
+            // The disk has recorded that this state was rolled back. To record that,
+            // `verify_and_advance_incarnation` stores the bitwise complement of the mark.
             Ok(Some(MetadataIncarnation {
                 state_mark: stored_mark_id,
                 ..
@@ -170,8 +170,8 @@ impl DiskSweep<'_> {
     }
 
     /// Fails if the metadata was replaced or rolled back. It was replaced if its mark differs from
-    /// the one in `incarnation`. It was rolled back if any of `applied_indexes` is below the index
-    /// in `incarnation`.
+    /// the one in `incarnation`. It was rolled back if any group's index in `applied_indexes` is
+    /// below that group's index in `incarnation`.
     ///
     /// A rollback is recorded on the disk, so that this state stays untrusted. On success, copies
     /// `applied_indexes` into `incarnation`.

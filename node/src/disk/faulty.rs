@@ -24,8 +24,8 @@ pub struct FaultyDisk {
     index_dir: PathBuf,
 }
 
-/// An open file of a [`FaultyDisk`], identified by its inode number. It stays usable after being
-/// unlinked.
+/// An open file of a [`FaultyDisk`], identified by its inode number. The file stays usable after it
+/// is unlinked.
 pub struct FaultyFile(u64);
 
 /// The faults to inject.
@@ -45,9 +45,9 @@ pub struct Faults {
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
     pub unreadable_offset: Option<u64>,
-    /// A pair `(segment_number_limit, read_count)`. Makes the next `read_count` reads of segment
-    /// files fail with `EIO`. Only segments numbered below `segment_number_limit` are affected. A
-    /// segment file is one in which the store keeps shards.
+    /// A pair `(segment_number_limit, read_count)`. The next `read_count` reads of segment files
+    /// fail with `EIO`. Segment files are the numbered files that hold shards. Only those numbered
+    /// below `segment_number_limit` are affected.
     pub fail_segment_reads: (u32, u32),
     /// The next operation of this kind panics, to simulate a bug.
     pub panic_on: Option<DiskOp>,
@@ -55,7 +55,8 @@ pub struct Faults {
     pub flush_delay: Duration,
     /// Duration of each batch of reads.
     pub read_delay: Duration,
-    /// Total file size beyond which writes fail with `ENOSPC`.
+    /// The disk's size. A write fails with `ENOSPC` if the files would then exceed this size in
+    /// total.
     pub capacity_bytes: Option<u64>,
 }
 
@@ -92,8 +93,8 @@ struct FileContents {
 }
 
 impl FaultyDisk {
-    /// Creates an empty disk. The shard index bypasses the `Disk` trait, so it needs a real
-    /// directory, `index_dir`.
+    /// Creates an empty disk. `index_dir` must be a real directory. It holds the shard index, whose
+    /// I/O does not go through the `Disk` trait.
     pub fn new(index_dir: &Path) -> Self {
         Self {
             state: Arc::default(),
@@ -118,7 +119,7 @@ impl FaultyDisk {
     }
 
     /// Returns a copy of this disk as a power cut would leave it. `seed` decides which unflushed
-    /// blocks survive; with seed 0, none does.
+    /// blocks survive. With seed 0, none of them survives.
     pub fn after_power_cut(&self, seed: u64, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let mut rng_state = seed;
@@ -167,7 +168,7 @@ impl FaultyDisk {
         }
     }
 
-    /// Removes the directory, like `rm -r` or a lost mount; open files stay open.
+    /// Removes the disk's directory, as `rm -r` or a lost mount would. Open files stay usable.
     pub fn remove_dir(&self) {
         let mut state = self.state.lock();
         state.is_dir_removed = true;
@@ -234,8 +235,8 @@ impl FaultyDiskState {
     }
 }
 
-/// Counts one operation towards a one-shot fault, and returns whether the fault fires now. It fires
-/// if `countdown` is already 0, which also resets `countdown` to `None`.
+/// Counts one operation towards a one-shot fault, and returns whether the fault fires now. The
+/// fault fires if `countdown` is already 0. `countdown` is then reset to `None`.
 fn count_down_to_fault(countdown: &mut Option<u32>) -> bool {
     match countdown {
         Some(0) => {

@@ -24,7 +24,8 @@ pub use real::{RealDisk, RealEngine, RealFile};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file offset, length and buffer address of every read and write must be a multiple of this.
+/// Alignment of disk I/O. The file offset, length and buffer address of every read and write must
+/// be a multiple of this.
 pub const BLOCK_BYTES: usize = tenfour_types::limits::RECORD_ALIGN_BYTES;
 
 /// A directory of files on one disk.
@@ -42,8 +43,8 @@ pub trait Disk: Send + Sync + 'static {
     fn length(&self, file: &Self::File) -> io::Result<u64>;
     /// Shortens a file to `length_bytes`. The new length is durable after [`IoEngine::flush`].
     fn truncate(&self, file: &Self::File, length_bytes: u64) -> io::Result<()>;
-    /// Takes an exclusive lock on `file`, which keeps other processes from using this disk until
-    /// the file is closed.
+    /// Takes an exclusive lock on `file`. Until the file is closed, the lock keeps other processes
+    /// from using this disk.
     fn lock(&self, file: &Self::File) -> io::Result<()>;
     /// Returns the names of the directory's files and subdirectories.
     fn list(&self) -> io::Result<Vec<String>>;
@@ -55,8 +56,8 @@ pub trait Disk: Send + Sync + 'static {
     fn identity(&self, name: &str) -> io::Result<FileIdentity>;
     /// Bytes that can still be allocated.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Returns the directory for the files of the shard index, which records where each shard is
-    /// stored. Those files have no durability guarantee.
+    /// Returns the directory of the shard index, the database that records where each shard is
+    /// stored. The index's files are not guaranteed to be durable.
     fn index_dir(&self) -> PathBuf;
     /// Returns the disk's directory, for use in log and error messages.
     fn dir(&self) -> PathBuf {
@@ -78,18 +79,18 @@ pub trait IoEngine: Send {
     /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
     /// Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Extends the file with `fallocate` from its current length, `start`, to `end`. The new range
-    /// reads as zeroes, although no zeroes are written. Fails with `Unsupported` if the file system
-    /// lacks `fallocate`.
+    /// Extends the file with `fallocate`. `start` is the file's current length, and `end` its new
+    /// length. The new range reads as zeroes, although no zeroes are written. Fails with
+    /// `Unsupported` if the file system lacks `fallocate`.
     fn allocate(&mut self, file: &Self::File, start: u64, end: u64) -> io::Result<()>;
-    /// Reads each range completely, or sets that range's `result` to an error. A range beyond the
-    /// end of the file fails with `UnexpectedEof`.
+    /// Performs all `reads`, and stores each outcome in that read's `result`. A read either fills
+    /// its whole buffer or fails. Reading beyond the end of the file fails with `UnexpectedEof`.
     fn read(&mut self, reads: &mut [Read<'_, Self::File>]);
     /// Makes what was written to the file durable (`fdatasync`).
     fn flush(&mut self, file: &Self::File) -> io::Result<()>;
 }
 
-/// One range to be read.
+/// A request to read one range of a file.
 pub struct Read<'a, File> {
     pub file: &'a File,
     pub offset: u64,
@@ -112,14 +113,14 @@ pub struct FileIdentity {
 /// A disk's I/O mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IoMode {
-    /// Bypasses the page cache (`O_DIRECT`).
+    /// Whether I/O bypasses the page cache (`O_DIRECT`).
     pub is_direct: bool,
-    /// Reads concurrently with `io_uring`.
+    /// Whether reads run concurrently through `io_uring`.
     pub uses_io_uring: bool,
 }
 
-/// Zeroes the range from `start` to `end` with one vectored write, whose parts all point to
-/// `zero_buffer`.
+/// Zeroes the range from `start` to `end` with one vectored write. Every part of that write points
+/// to `zero_buffer`.
 pub(crate) fn write_zeroes<E: IoEngine>(
     engine: &mut E,
     file: &E::File,

@@ -264,7 +264,7 @@ fn probe_direct_io(dir: &Path) -> io::Result<bool> {
 }
 
 /// Returns whether the probe write shows that `O_DIRECT` is supported. On a full disk the probe is
-/// inconclusive. That counts as unsupported, so buffered I/O is used until the disk is reopened.
+/// inconclusive, and this returns false. The disk then uses buffered I/O until it is reopened.
 fn interpret_probe_result(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),

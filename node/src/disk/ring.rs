@@ -2,8 +2,9 @@
 //! is not an event loop.
 //!
 //! Writes do not use the ring, because the kernel would hand large `O_DIRECT` writes to its worker
-//! threads. Nor do they need it: the store writes each batch as one contiguous range. A single
-//! `pwritev` of that range is as parallel as the ring, and takes half the CPU time.
+//! threads. Writes would also gain nothing from it, because the shard store writes each batch as
+//! one contiguous range. A single `pwritev` of that range is as parallel as the ring, and takes
+//! half the CPU time.
 //!
 //! Invariant: `read` does not return, or release its buffers, until every submitted read has
 //! completed.
@@ -31,9 +32,9 @@ impl ReadRing {
     /// Creates a ring, or returns `None` if the kernel forbids `io_uring` or lacks
     /// `IORING_OP_READ`.
     ///
-    /// Linux 5.1 to 5.5 have `io_uring`, but neither that opcode nor opcode probing (see
-    /// io_uring_enter(2)). Without the check, every read on those kernels would fail with `EINVAL`,
-    /// and the disk would appear damaged.
+    /// Linux 5.1 to 5.5 have `io_uring`, but support neither `IORING_OP_READ` nor probing for
+    /// opcodes (see io_uring_enter(2)). Without this check, every read on those kernels would fail
+    /// with `EINVAL`, and the disk would appear damaged.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
@@ -53,8 +54,8 @@ impl ReadRing {
                     .build()
             })
             .collect();
-        // SAFETY: the ranges' memory is borrowed exclusively until `submit_and_wait_all` returns, which is after
-        // the last completion.
+        // SAFETY: the ranges' buffers are borrowed exclusively until `submit_and_wait_all` returns.
+        // It returns only after the last read has completed.
         unsafe { self.submit_and_wait_all(entries.into_iter(), &mut return_codes) };
         for (range, return_code) in ranges.iter_mut().zip(return_codes) {
             *range.result = match usize::try_from(return_code) {

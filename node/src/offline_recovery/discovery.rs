@@ -26,7 +26,8 @@ pub struct DiscoveredCluster {
 /// Requests the stored topology from each seed. Then requests it from the nodes listed in the
 /// newest topology, and repeats until no new address is found.
 ///
-/// One seed with a stale topology is enough, provided that it lists a node that still exists.
+/// A single seed is enough, even if its topology is stale. That topology only has to list one node
+/// that still exists.
 pub async fn discover_cluster(
     cluster: ClusterId,
     cluster_key: &ClusterKey,

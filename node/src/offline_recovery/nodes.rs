@@ -35,13 +35,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub struct NodeAddress {
     /// The name to show to operators.
     pub name: String,
-    /// Tried in this order.
+    /// The node's endpoints, in the order in which they are tried.
     pub endpoints: Vec<Endpoint>,
 }
 
 impl NodeAddress {
-    /// Creates an address from a node's endpoints. Unix sockets are used only if the node has no
-    /// network endpoint, since they work only on the node's own host.
+    /// Creates an address from a node's endpoints. Shared-memory endpoints (Unix sockets) work only
+    /// on the node's own host, so they are kept only if the node has no network endpoint.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
         let (unix_sockets, mut network_endpoints): (Vec<_>, Vec<_>) = endpoints
             .into_iter()
@@ -63,8 +63,8 @@ impl RecoveryDisks {
     /// Connects to these nodes, and opens their disks for reading. Also returns a (node name,
     /// reason) pair for each node or disk that failed.
     ///
-    /// Reads from the returned disks block the calling thread. They use the tokio runtime that ran
-    /// this function, so that runtime must still be running.
+    /// Reads from the returned disks block the calling thread. They run on the tokio runtime that
+    /// called this function, so that runtime must outlive the reads.
     pub async fn from_nodes(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -107,8 +107,8 @@ impl RecoveryDisks {
     }
 }
 
-/// Opens a transport `Domain` that supports every transport in these nodes' endpoints (TCP, RDMA
-/// verbs or shared memory).
+/// Opens a `Domain` (the transport layer's context) that supports all transports used by these
+/// nodes' endpoints: TCP, RDMA verbs or shared memory.
 pub(super) fn open_domain_for(
     cluster_key: &ClusterKey,
     addresses: &[NodeAddress],
@@ -120,7 +120,7 @@ pub(super) fn open_domain_for(
             providers.push(provider);
         }
     }
-    // RDMA is optional, since the nodes may be reachable over TCP.
+    // Do not fail if RDMA verbs are unavailable, since the nodes may be reachable over TCP.
     let optional_providers: Vec<_> = providers
         .iter()
         .copied()
@@ -221,7 +221,7 @@ async fn list_disks(
     Err(last_error)
 }
 
-/// A node connection that reconnects when it breaks.
+/// A connection to a node. It is re-established when it breaks.
 struct RemoteNode {
     id: NodeId,
     name: String,

@@ -3,8 +3,9 @@
 //! - Each stripe belongs to a placement group, which has one *slot* per shard index.
 //! - The map assigns each slot to a disk, which is the *home disk* of the slot's shards.
 //! - After a reassignment, the slot is *moving* until repair has brought all its shards to the new
-//!   disk. Its previous disks are its *sources*.
-//! - A shard that is not on its home disk has a *placement override* in its stripe's metadata row.
+//!   disk. Until then, the slot's previous disks are its *sources*.
+//! - A shard that is not on its home disk has a *placement override*, an entry in its stripe's
+//!   metadata row that names the disk that holds the shard.
 
 use super::postponed::FailedShards;
 use crate::stripe_table::{ScanFallback, StripeRowScan};
@@ -27,7 +28,7 @@ pub(super) struct ShardToRepair {
 pub(super) struct RepairAssignment<'a> {
     map: &'a ClusterMap,
     local_disk_ids: BTreeSet<DiskId>,
-    /// The slots that are moving to a local disk, mapped to that disk.
+    /// The slots that are moving to a local disk, each with its destination disk.
     moving_slots: BTreeMap<(PlacementGroupId, ShardIndex), DiskId>,
     postponed_shards: Option<&'a FailedShards>,
 }
@@ -66,11 +67,12 @@ impl<'a> RepairAssignment<'a> {
         &self.moving_slots
     }
 
-    /// Returns whether a loss in `new_map` gives this node new repair work. That requires a slot
-    /// that meets both conditions:
+    /// Returns whether `new_map` shows a disk or node loss that gives this node new repair work.
+    /// That is the case if some slot meets both conditions:
     ///
-    /// - It moves here from a lost disk, or from a node that the map marks as `Out`.
-    /// - This assignment neither includes nor postpones it.
+    /// - The slot is moving to this node from a lost disk, or from a node that the map marks as
+    ///   `Out`.
+    /// - In this assignment, the slot is neither moving nor postponed.
     pub(super) fn has_new_losses(&self, new_map: &ClusterMap) -> bool {
         let is_source_lost = |source_disk_id: &DiskId| {
             let source_node = new_map
@@ -103,8 +105,8 @@ impl<'a> RepairAssignment<'a> {
             .any(|slot| !is_already_known(slot) && has_lost_source(slot))
     }
 
-    /// Returns the filters for a scan of the stripe table. They match every row for which
-    /// [`RepairAssignment::shards_to_repair`] may be non-empty.
+    /// Returns the selectors (row filters) for a scan of the stripe table. They match every row for
+    /// which [`RepairAssignment::shards_to_repair`] may be non-empty.
     fn scan_selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(PlacementGroupId).zip(&self.map.groups).flat_map(
             |(placement_group_id, placement_group)| {

@@ -6,8 +6,8 @@
 //! as fast as the fastest one. It shrinks, down to a minimum, when most repairs take several times
 //! as long.
 //!
-//! The maximum concurrency always applies to stripes that can survive at most one further node
-//! loss. It applies to all stripes if an operator has set `repair_bandwidth`.
+//! Stripes that can survive at most one further node loss are always repaired at the maximum
+//! concurrency. If an operator has set `repair_bandwidth`, all stripes are.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,18 +20,18 @@ const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
 /// Maximum total size of the shards being rebuilt at once, per disk.
 ///
-/// Rebuilding a shard reads ten others, so ten times this amount is being read. In a small cluster,
-/// that queues about eight large shard reads on each disk, which fills one batch of its reader
-/// thread.
+/// Rebuilding a shard reads ten other shards, so the reads in flight total ten times this size. In
+/// a small cluster, each disk then has about eight large shard reads queued. That is one full batch
+/// for the disk's reader thread.
 ///
-/// A higher limit would not be faster. It would cause more page faults on all nodes, and those cost
-/// more than the reconstruction itself.
+/// A higher limit would not be faster. It would cause more page faults on all nodes, and page
+/// faults cost more than the reconstruction itself.
 const IN_FLIGHT_BYTES_PER_DISK: usize = 8 << 20;
 /// A repair counts as slow if its latency exceeds `fastest latency * SLOW_FACTOR + SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// Length of the time windows in which the fastest repair is tracked. Each repair is compared with
-/// the fastest repair of the current and the previous window.
+/// Length of the time windows over which the lowest repair latency is tracked. Each repair is
+/// compared with the lowest latency of the current and the previous window, called the baseline.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
 /// A stripe's urgency rank is 1 plus the number of further node losses that it can survive. Stripes
 /// up to rank `URGENT_RANK_MAX` get the maximum concurrency. Stripes at rank `AT_RISK_RANK` get
@@ -46,8 +46,8 @@ pub(super) enum RepairMethod {
     Reconstructed,
 }
 
-/// Repairs are compared only with others of the same class. A class is a repair method, and log2 of
-/// the repaired size in bytes.
+/// A repair's latency is compared only with latencies of the same class. A class consists of the
+/// repair method and the log2 of the repaired size in bytes.
 type LatencyClass = (RepairMethod, u32);
 
 pub(super) struct ConcurrencyLimit {
@@ -65,8 +65,8 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// `is_adaptation_disabled` keeps the limit at its maximum. It is set when the operator has configured a
-    /// repair bandwidth.
+    /// If `is_adaptation_disabled` is true, the limit stays at its maximum. The caller passes true
+    /// if the operator has configured a repair bandwidth.
     pub(super) fn new(disk_count: usize, is_adaptation_disabled: bool) -> Self {
         Self {
             min_stripes: disk_count.max(2),

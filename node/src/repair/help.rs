@@ -1,15 +1,16 @@
-//! Remote reconstruction. A *helper* is a node that holds another shard of a damaged stripe. It
-//! reconstructs the lost shard, and sends it to the node that will store it.
+//! Remote reconstruction. A *helper* is a node that holds another shard of a damaged stripe. The
+//! helper reconstructs the lost shard, and sends it to the node that will store it (the *requesting
+//! node*).
 //!
-//! In a cluster of 14 nodes, each node holds one shard of every stripe. All shards of a lost disk
-//! must therefore be rebuilt on other disks of the same node. Reconstructing them there would pull
-//! ten times the lost data over that node's network links.
+//! Helpers matter most in small clusters. With 14 nodes, each node holds one shard of every stripe,
+//! so all shards of a lost disk must be rebuilt on other disks of the same node. Reconstructing
+//! them there would pull ten times the lost data over that node's network links.
 //!
-//! The node instead spreads the work over as many helpers as it can keep busy. It reconstructs a
-//! shard itself only if the helpers fail, for example because they lack memory.
+//! The requesting node instead spreads the work over as many helpers as it can keep busy. It
+//! reconstructs a shard itself only if the helpers fail, for example because they lack memory.
 //!
-//! Invariants: a helper stores nothing. The requesting node accepts a shard only if it matches the
-//! digest in the stripe's metadata row.
+//! Invariants: a helper stores nothing. The requesting node accepts a shard only if the shard
+//! matches the digest in the stripe's metadata row.
 
 use super::resources::RepairResources;
 use super::sources::{
@@ -34,8 +35,9 @@ use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The helper's time limit for one reconstruction. A late response would make the requesting node
-/// abandon the connection, which would also fail its other requests to this helper.
+/// The helper's time limit for one reconstruction. The helper must respond before the requesting
+/// node times out. Otherwise that node abandons the connection, and its other requests to this
+/// helper fail too.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// After a helper rejects a request, other helpers are preferred for this long.
@@ -109,9 +111,9 @@ impl ReconstructionHelper {
                     Err(returned_buffer) => output_buffer = returned_buffer,
                 }
             }
-            // Every input shard matches its checksums, but the result is wrong. One input must
-            // therefore have been wrong already when it was stored. The requesting node will try
-            // other inputs.
+            // Every input shard matches its checksums, but the reconstructed shard does not match
+            // its digest. One input must therefore have been wrong already when it was stored. The
+            // requesting node will try other inputs.
             Err(FetchError::WrongShard)
         });
         reconstruction_future
@@ -176,14 +178,14 @@ pub(super) struct HelperLoadGuard<'a> {
 }
 
 impl HelperLoads {
-    /// Removes the least busy helper from `candidate_nodes`. The returned guard adds one shard to
-    /// that helper's load until dropped.
+    /// Picks the least busy helper, and removes it from `candidate_nodes`. The returned guard adds
+    /// one shard to that helper's load until dropped.
     ///
-    /// Helpers that recently rejected a request are picked last. Ties go to a helper that was used
-    /// before, and then to the first in the list.
+    /// Helpers that recently rejected a request are picked last. Among equally busy helpers, one
+    /// that was used before is preferred, and then the first in the list.
     ///
-    /// Reuse keeps the number of helpers small. That matters because each needs memory for ten
-    /// shards, and connections to all other nodes.
+    /// Reusing helpers keeps their number small. That matters because each helper needs memory for
+    /// ten shards, and connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
         candidate_nodes: &mut Vec<NodeId>,
@@ -220,7 +222,7 @@ impl HelperLoads {
 }
 
 impl HelperLoadGuard<'_> {
-    /// Records a rejection, so that other helpers are briefly preferred.
+    /// Records that the helper rejected a request, so that other helpers are briefly preferred.
     pub(super) fn mark_rejected(self, now: Instant) {
         self.loads
             .0
@@ -239,9 +241,9 @@ impl Drop for HelperLoadGuard<'_> {
     }
 }
 
-/// Returns the remote nodes that hold the stripe's other shards. The order is rotated by stripe id,
-/// to spread the load. Returns no nodes if the cluster feature level does not support remote
-/// reconstruction.
+/// Returns the remote nodes that hold the stripe's other shards. The list is rotated by an amount
+/// derived from the stripe id, so that different stripes start at different helpers. The list is
+/// empty if the cluster feature level does not support remote reconstruction.
 pub(super) fn helper_candidates(
     feature_level: Level,
     map: &ClusterMap,

@@ -1,6 +1,6 @@
-//! Tracks recent fetch latency per disk. To rebuild a shard, repair needs any 10 of the stripe's 13
-//! other shards, and reads those on the fastest disks. This takes load off disks that are busy with
-//! other repairs or with clients.
+//! Tracks each disk's recent latency for shard fetches. To rebuild a shard, repair needs any 10 of
+//! the stripe's 13 other shards, and picks the ones on the fastest disks. This takes load off disks
+//! that are busy with other repairs or with clients.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -10,7 +10,7 @@
 //! shards:
 //!
 //! - Shards of slots that are moving to this node.
-//! - Shards that were written to a disk other than their home
+//! - Shards that were written to a disk other than their home disk
 //!   ([`tenfour_types::PlacementOverride`]).
 //! - Local shards that a read found damaged.
 //!
@@ -27,14 +27,16 @@
 //!   committed the change before the scan started.
 //! - Shards are immutable and identified by digest, so storing one twice is harmless.
 //! - Repair sends only two metadata commands. One marks slot moves as complete, and the other
-//!   records that shards are back on their home disks. The metadata service checks each against its
-//!   current state, and against the map epoch in which the slot last moved.
+//!   records that shards are back on their home disks. The metadata service validates each command
+//!   against its current state. It does not apply a command to a slot that has moved since the
+//!   command's map epoch.
 //!
 //! Repair keeps no persistent state. After a restart it scans again, and skips the shards that it
 //! has already stored. It uses a bounded amount of memory, and only the disk and network capacity
 //! that clients leave idle ([`concurrency`]).
 //!
-//! Repair deletes nothing. It also does not search for damage; readers and `scrub` detect that.
+//! Repair deletes nothing. It also does not search for damage, which is left to readers and
+//! `scrub`.
 
 mod assignment;
 mod concurrency;

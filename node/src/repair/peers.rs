@@ -18,9 +18,9 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct PeerConnections {
     domain: Domain,
     hello: Hello,
-    /// Each node's connection, with the time of the last connection attempt. A round may take
-    /// hours, so a failed connection is retried, but no sooner than [`RECONNECT_DELAY`] after the
-    /// last attempt.
+    /// Each node's connection, with the time of the last connection attempt. A failed connection is
+    /// retried within a round, because a round may take hours. Attempts are at least
+    /// [`RECONNECT_DELAY`] apart.
     connections: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
@@ -82,8 +82,8 @@ impl PeerConnections {
             ..self.hello.clone()
         };
         let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
-        // Start at a different endpoint for each pair of nodes, to spread connections over the
-        // peer's network interfaces.
+        // Choose the first endpoint based on both node ids, so that connections from different
+        // nodes spread over the peer's network interfaces.
         let endpoint_rotation = self.hello.node.0.wrapping_add(node.0) as usize;
         for endpoint in self
             .domain

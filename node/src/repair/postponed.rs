@@ -5,11 +5,11 @@
 //! only to find that no tenth is available. It may also reread all shards of a *slot*, which is one
 //! shard position of a placement group.
 //!
-//! All postponed shards are retried when the cluster map changes or a local disk has space again.
-//! Otherwise they are retried with exponential backoff.
+//! All postponed shards are retried when the cluster map changes or a full local disk has space
+//! again. Otherwise they are retried with exponential backoff.
 //!
-//! The backoff applies only to the shards that failed. Newly damaged shards are repaired without
-//! delay. So are shards that were newly written to a disk other than their assigned one.
+//! The backoff applies only to the shards that failed. A shard is still repaired without delay if
+//! it is newly damaged, or was newly written to a disk other than its assigned one.
 //!
 //! Invariant: if a slot is moving to this node and has postponed shards, its move is never reported
 //! as complete.
@@ -31,8 +31,8 @@ const TRACKED_SHARDS_MAX: usize = 1 << 18;
 #[derive(Default)]
 pub(super) struct FailedShards {
     pub(super) shard_count: u64,
-    /// The placement group slots of these shards. The moves of these slots must not be reported as
-    /// complete.
+    /// The slots to which the failed shards belong. The moves of these slots must not be reported
+    /// as complete.
     pub(super) slots: HashSet<(PlacementGroupId, ShardIndex)>,
     shards: HashSet<(StripeId, ShardIndex)>,
 }
@@ -91,8 +91,8 @@ impl PostponedShards {
 
     /// Records the failures of a round, and starts or doubles the backoff.
     ///
-    /// Call this only after a round that skipped no postponed shards. After any other round, leave
-    /// the failures unrecorded, so that the next round retries those shards.
+    /// Do not call this if the round skipped postponed shards. The new failures of such a round
+    /// stay unrecorded, and the next round retries them.
     pub(super) fn record_round_failures(
         &self,
         conditions: RetryConditions,

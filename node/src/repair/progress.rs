@@ -31,13 +31,14 @@ impl RepairCounters {
         *self.round_start.lock() = None;
     }
 
-    /// Replaces the running count of remaining shards with the count at the end of a round.
+    /// Overwrites the count of remaining shards. Called at the end of a round, with the number of
+    /// shards that are left.
     pub(super) fn set_shards_remaining(&self, shard_count: u64) {
         self.shards_remaining.store(shard_count, Ordering::Relaxed);
     }
 
-    /// Records that `shard_count` more shards are now on the disks that the cluster map assigns to
-    /// them.
+    /// Records that `shard_count` more shards are now on their home disks, which are the disks that
+    /// the cluster map assigns to them.
     pub(super) fn record_shards_at_home(&self, shard_count: usize) {
         let subtract =
             |remaining_count: u64| Some(remaining_count.saturating_sub(shard_count as u64));

@@ -2,10 +2,11 @@
 //! ten other shards. Terms:
 //!
 //! - A shard's *home disk* is the disk that the cluster map assigns to it. This node repairs a
-//!   shard if it has the home disk, and that disk has no intact copy.
-//! - A *placement override* in the stripe's metadata row says that a shard is on another disk.
+//!   shard if the home disk is local and has no intact copy.
+//! - A *placement override* in the stripe's metadata row says that a shard is not on its home disk,
+//!   and names the disk that holds it.
 //! - A *record* is a shard's header and payload, as they are written to disk.
-//! - A *helper* is another node that reconstructs a shard for this one.
+//! - A *helper* is another node that reconstructs a shard on behalf of this node.
 //!
 //! Invariants:
 //!
@@ -51,7 +52,7 @@ pub(super) struct RepairContext {
     pub(super) rejecting_disks: Mutex<BTreeSet<DiskId>>,
 }
 
-/// Whether a disk already has a shard.
+/// Whether a shard's home disk already has an intact copy of it.
 enum LocalCopyStatus {
     Intact,
     Missing,
@@ -59,8 +60,8 @@ enum LocalCopyStatus {
     Unknown,
 }
 
-/// Selects which disks a shard may be copied from. A poisoned disk has been taken out of service
-/// after a fatal error. It may hang, so it is tried only if reconstruction fails.
+/// Selects which disks a shard may be copied from. A poisoned disk is one that was taken out of
+/// service after a fatal error. Such a disk may hang, so it is tried only if reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {
     Healthy,
@@ -131,9 +132,9 @@ impl RepairJob {
                                 &mut failed_shards,
                             )
                             .await;
-                        // A shard without a placement override was copied only for rebalancing.
-                        // Rebalancing has its own rate limit, so its duration does not indicate
-                        // load and is not reported.
+                        // Report the latency only if the shard had a placement override. Any other
+                        // shard was copied for rebalancing, which has its own rate limit. The
+                        // duration of such a copy says nothing about the cluster's load.
                         latency_sample = shard_to_repair
                             .override_disk
                             .map(|_| (RepairMethod::Copied, started_at.elapsed()));
@@ -258,7 +259,8 @@ impl RepairContext {
     }
 
     /// Fetches a shard from another disk, and returns the record to store on the home disk. The
-    /// source is the disk in the shard's placement override, or one of its previous home disks.
+    /// source is the disk named in the shard's placement override, or one of the shard's previous
+    /// home disks.
     async fn copy_from_holder(
         &self,
         row: &StripeRow,
@@ -361,8 +363,8 @@ impl RepairContext {
         None
     }
 
-    /// Reconstructs the lost shards from ten other shards, and stores those that match their
-    /// digests. The rest stay in `lost_shards`.
+    /// Reconstructs the lost shards from ten other shards (the inputs), and stores each result that
+    /// matches its digest. Shards that do not match stay in `lost_shards`.
     ///
     /// The first attempt verifies only the result. Later attempts also verify each input.
     ///
@@ -389,7 +391,8 @@ impl RepairContext {
             let lost_indices: Vec<ShardIndex> =
                 lost_shards.iter().map(|shard| shard.index).collect();
             // If the attempt with unverified inputs failed, reread the same ten shards with
-            // verification. That also makes the node with the damaged copy notice the damage.
+            // verification. If one of them is damaged, the node that holds it then notices the
+            // damage too.
             let candidates = match candidates_to_reread.take() {
                 Some(candidates) => candidates,
                 None => {

@@ -1,8 +1,8 @@
 //! The memory, peer connections and latency statistics that repair uses.
 //!
 //! This node repairs its own shards, and also reconstructs shards for other nodes as a *helper*.
-//! Both share these resources, so the settings `repair_memory` and `repair_bandwidth` limit their
-//! combined use.
+//! The two activities share these resources, so the settings `repair_memory` and `repair_bandwidth`
+//! limit their combined use.
 //!
 //! Memory and connections are held only while they are needed.
 
@@ -117,7 +117,8 @@ impl RepairPool {
         domain_config.tunables = config.tunables.clone();
         let domain = Domain::open_with_fallback(domain_config, &optional_providers)?;
         let buffer_pool = domain.pool().clone();
-        // Leave an eighth unreserved, to absorb fragmentation.
+        // Keep an eighth of the pool unreservable, so that fragmentation does not make a reserved
+        // allocation fail.
         let reservable_page_count = buffer_pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
         let page_permits = Arc::new(Semaphore::new(reservable_page_count));
         Ok(Self {
@@ -128,8 +129,8 @@ impl RepairPool {
         })
     }
 
-    /// Waits until `bytes` of the pool can be reserved. A task must release its reservation before
-    /// it makes another, or tasks could deadlock waiting for each other.
+    /// Reserves `bytes` of the pool, waiting until they are available. A task must release its
+    /// reservation before it makes another. Otherwise tasks could deadlock waiting for each other.
     pub(super) async fn reserve_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.page_permits)
             .acquire_many_owned(self.pages_for_bytes(bytes))

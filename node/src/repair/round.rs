@@ -10,8 +10,8 @@
 //! - That scan started after every metadata group had committed the map change to its own Raft log.
 //!   The log entry for such a change is called a *fence*.
 //!
-//! Stripes committed after the scan started were written with this map, so their shards are already
-//! on the new disk.
+//! A stripe that is committed after the scan started needs no move. It was written with the changed
+//! map, so its shard is already on the new disk.
 
 mod complete;
 
@@ -93,7 +93,7 @@ impl<'a> RepairRound<'a> {
             .map(|job| job.shards_to_repair.len() as u64)
             .sum::<u64>();
         if shard_count == 0 {
-            // A full scan found no stripe that may be missing a shard, so all moving slots are
+            // A full scan found no stripe that may be missing a shard, so all slot moves are
             // complete.
             self.complete_slots(&assignment, &HashSet::new(), map.epoch, &unwritable_disks)
                 .await?;
@@ -173,8 +173,9 @@ impl<'a> RepairRound<'a> {
             .map(|(disk_id, _)| *disk_id)
     }
 
-    /// Returns repair jobs for the damaged shards on local disks. A damaged shard that no stripe
-    /// row references gets no job, and is marked as unreferenced instead.
+    /// Returns repair jobs for the damaged shards on local disks. If no stripe row references a
+    /// damaged shard, the shard is not repaired. It is marked as unreferenced in its disk's store
+    /// instead.
     async fn plan_damaged_copy_repairs(&self) -> Result<Vec<RepairJob>, RoundError> {
         let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
         for disk_id in self.disks_in_service() {
@@ -202,8 +203,8 @@ impl<'a> RepairRound<'a> {
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
         for (stripe_id, copies) in damaged_copies {
-            // Shards of a metadata backup have no row, and are not repaired: the next backup
-            // replaces them.
+            // The shards of a metadata backup have no stripe row. They are not repaired, because
+            // the next backup replaces them.
             let may_have_row = self
                 .worker
                 .metadata
@@ -222,7 +223,7 @@ impl<'a> RepairRound<'a> {
                 copies.into_iter().partition(is_referenced);
             for (disk_id, key) in unreferenced_copies {
                 if let Some(store) = self.worker.disks.get(&disk_id) {
-                    // Ignore errors here: a failing disk reports them itself.
+                    // Ignore errors: if the disk is failing, its store reports that itself.
                     let _ = store
                         .run_blocking(move |store| store.mark_unreferenced(&key))
                         .await;
@@ -299,7 +300,8 @@ fn retry_conditions(worker: &RepairWorker, map_epoch: Epoch) -> RetryConditions 
     }
 }
 
-/// Returns whether the row lists `disk_id` as a possible holder of this copy.
+/// Returns whether `row` references the shard copy `key` on `disk_id`. The digest must match, and
+/// the disk must be one of the shard's possible locations and not be lost.
 fn row_references_copy(map: &ClusterMap, row: &StripeRow, disk_id: DiskId, key: &ShardKey) -> bool {
     row.digests[key.index.get()] == key.digest
         && !map.is_lost(disk_id)

@@ -4,7 +4,7 @@
 //! stored.
 //!
 //! A reconstruction may verify its result instead of its ten inputs ([`VerifyMode`]). That detects
-//! a wrong input byte just as reliably, for a tenth of the work.
+//! a corrupt input just as reliably, for a tenth of the work.
 
 use super::resources::{RepairPool, RepairResources};
 use crate::OpenDisks;
@@ -26,7 +26,7 @@ use tenfour_types::shard_service::{ShardChecksums, ShardRef, ToNode};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 
 /// Timeout for a reconstruction on another node. It is longer than the timeout for a fetch, because
-/// that node may itself have to wait for an unresponsive node.
+/// the reconstructing node may itself have to wait for an unresponsive node.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads shards from the disks that one version of the cluster map lists for them.
@@ -38,7 +38,7 @@ pub(super) struct ShardSources {
     pub(super) feature_level: Level,
 }
 
-/// A shard's payload, at `range` of `memory`.
+/// A fetched shard. Its payload is at `payload_range` of `buffer`.
 pub(super) struct FetchedShard {
     pub(super) index: ShardIndex,
     pub(super) buffer: Buffer,
@@ -96,11 +96,12 @@ pub(super) fn reconstruct_shards(
 }
 
 impl ShardSources {
-    /// Returns the reachable shards, except `lost_indices`, in order of preference as inputs for a
-    /// reconstruction. Fails without reading anything if there are too few.
+    /// Returns the indices of the reachable shards, except `lost_indices`. They are sorted by
+    /// preference as inputs for a reconstruction. Fails without reading anything if there are too
+    /// few.
     ///
-    /// By default, shards on local and fast disks come first. Ties are rotated per stripe, to
-    /// spread the reads.
+    /// By default, shards on local and fast disks come first. Shards that rank equally are ordered
+    /// differently for each stripe, to spread the reads.
     ///
     /// If `first_parity_index` is set, the data shards come first instead. The parity shards
     /// follow, starting at that parity index.
@@ -136,7 +137,8 @@ impl ShardSources {
                 .filter(|_| first_parity_index.is_none());
             let remote_disk_id =
                 holder_disk_id.filter(|holder| !self.local_disks.contains_key(holder));
-            // Order: local disks, then disks with no recent sample, then by latency.
+            // Local disks rank first, then remote disks with no recent latency sample, then the
+            // other remote disks by latency.
             remote_disk_id.map_or(0, |remote_disk_id| {
                 1 + self.resources.latencies.latency_rank(remote_disk_id, now)
             })
@@ -329,8 +331,8 @@ impl ShardSources {
             if !skips_remote_verification {
                 return Err(FetchError::WrongShard);
             }
-            // Fetch again, this time asking the remote node to verify its copy, so that it detects
-            // and repairs any damage.
+            // The data is corrupt. Fetch it again, and this time ask the remote node to verify its
+            // copy. If the copy is damaged, that node then detects the damage and repairs it.
             (payload_buffer, skips_remote_verification) = (buffer, false);
         }
     }

@@ -5,11 +5,11 @@
 //! If one node holds too many shards of a stripe, some are moved to other nodes with free space.
 //! This is called *spreading*. The least redundant stripes are spread first.
 //!
-//! The receiving node creates the copy, and there is no coordinator. Every node derives the moves
-//! from the stripe's metadata row and the reported disk usage
-//! ([`ClusterMap::plan_misplaced_shard_moves`]). If two nodes each conclude that they should
-//! receive a shard, both make a copy. The first to commit the new location wins, and the other copy
-//! becomes garbage.
+//! There is no coordinator. Every node computes the moves from the stripe's metadata row and the
+//! reported disk usage ([`ClusterMap::plan_misplaced_shard_moves`]). The node that should receive a
+//! shard copies it, and then commits the new location to the row. If two nodes each conclude that
+//! they should receive a shard, both make a copy. The first commit wins, and the other copy becomes
+//! garbage.
 //!
 //! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
 //! node therefore pauses tombstoning with [`crate::store::DiskStore::block_tombstoning`]. It then
@@ -38,9 +38,9 @@ use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow
 
 /// Maximum number of stripes spread per scan.
 const STRIPES_PER_SCAN_MAX: usize = 1024;
-/// A disk accepts spread shards only while its free space exceeds a margin. The margin is `1 /
-/// FREE_SPACE_DIVISOR` of its capacity, plus `FREE_SHARDS_MIN` shards of the maximum size. It is
-/// reserved for the shards whose home is this disk.
+/// Shards are spread to a disk only while its free space exceeds a margin, which is reserved for
+/// the shards whose home is that disk. The margin is `capacity / FREE_SPACE_DIVISOR`, plus space
+/// for `FREE_SHARDS_MIN` shards of the maximum size.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
@@ -60,8 +60,8 @@ pub(super) fn full_or_unhealthy_disks(status: &ClusterStatus) -> BTreeSet<DiskId
         .collect()
 }
 
-/// Scans the stripes that have misplaced shards, and copies here those shards that should be spread
-/// to this node. Returns the number of shards moved.
+/// Scans the stripes that have misplaced shards, and moves to this node the shards that it should
+/// receive. Returns the number of shards moved.
 pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMAND_COUNTS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
@@ -114,7 +114,8 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
     Ok(spread_shard_count)
 }
 
-/// Returns the stripes with shards to spread to this node, least redundant first.
+/// Returns a job for each stripe that has shards to spread to this node. The least redundant
+/// stripes come first.
 async fn find_spread_jobs(
     worker: &RepairWorker,
     map: &ClusterMap,

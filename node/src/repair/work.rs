@@ -29,8 +29,9 @@ use tokio::task::JoinSet;
 
 /// Number of overrides that are cleared in one metadata command.
 const CLEAR_OVERRIDES_BATCH_SIZE: usize = 128;
-/// Maximum number of handled stripes that a round remembers between its scans of the stripe table.
-/// Stripes beyond this limit are checked again by the round's final scan.
+/// A round scans the stripe table once per urgency rank, and remembers which stripes it has
+/// handled. This is the maximum number that it remembers. Any further stripes are checked again by
+/// the round's final scan.
 const HANDLED_STRIPES_MAX: usize = 1 << 20;
 /// Interval at which a scan checks whether an operator has changed the rebalance rate.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,7 +43,7 @@ pub(super) struct RoundScheduler<'a> {
     running_jobs: JoinSet<RepairJobResult>,
     /// Sum of the shard sizes of the stripes being repaired.
     bytes_in_flight: usize,
-    /// Shards that are back on their home disks but whose rows still have an override, by metadata
+    /// Overrides that are obsolete because their shards are back on their home disks, by metadata
     /// group.
     overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
     pub(super) failed_shards: FailedShards,
@@ -93,8 +94,8 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Repairs stripes in order of urgency, by scanning the stripe table once per urgency rank. The
-    /// scan for the last rank covers all remaining stripes, since a stripe's rank may have changed
-    /// meanwhile.
+    /// last scan repairs all remaining stripes, whatever their rank, since a stripe's rank may have
+    /// changed meanwhile.
     pub(super) async fn scan_all_ranks(
         &mut self,
         assignment: &RepairAssignment<'_>,
@@ -148,8 +149,8 @@ impl<'a> RoundScheduler<'a> {
         self.finish_all_jobs().await
     }
 
-    /// Sets `must_restart` if the newest cluster map assigns this node lost shards that this round
-    /// does not cover. Returns `must_restart`.
+    /// Sets `must_restart` if the newest cluster map requires this node to rebuild lost shards that
+    /// this round does not cover. Returns `must_restart`.
     ///
     /// Without a restart, those shards would have to wait until the round ends, which may take
     /// hours.
@@ -207,7 +208,8 @@ impl<'a> RoundScheduler<'a> {
         self.clear_overrides(1).await
     }
 
-    /// Starts a job once the concurrency limit for its rank allows.
+    /// Waits until the concurrency limit for `urgency_rank` permits another job, and then starts
+    /// `job`.
     async fn start_job(&mut self, job: RepairJob, urgency_rank: usize) -> Result<(), RoundError> {
         let shard_bytes = job.row.shard_bytes();
         while !self.concurrency_limit.can_start(
@@ -229,8 +231,8 @@ impl<'a> RoundScheduler<'a> {
         &mut self,
         job_result: Option<RepairJobResult>,
     ) -> Result<(), RoundError> {
-        // `None` means that the job panicked. It is unknown which shards it left unrepaired, so
-        // fail the round rather than report any slot's move as complete.
+        // `None` means that the job panicked, so it is unknown which shards it left unrepaired.
+        // Fail the round, so that no placement group slot is reported as repaired.
         let Some(RepairJobResult {
             row,
             repaired_shards,

@@ -39,7 +39,7 @@ use tokio::sync::watch;
 /// A node's scrubbers. Dropping this value stops them.
 pub struct NodeScrubbers {
     /// Declared first, and therefore dropped first. The scrubbers wait on `latest_request_number`,
-    /// so they must be aborted before it is dropped.
+    /// so they must be aborted before that sender is dropped.
     _scrubber_tasks: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<ScrubCounters>,
@@ -60,8 +60,8 @@ impl NodeScrubbers {
             counters: Arc::clone(&counters),
             latest_request_number: latest_request_number.subscribe(),
         };
-        // Add the open disks to `counters` now. Otherwise, until the scrubbers start, `progress`
-        // would see no disks and report any scrub request as complete.
+        // Add the open disks to `counters` now, before the scrubbers start. Otherwise `progress`
+        // would briefly see no disks, and would report any scrub request as complete.
         open_disks
             .borrow()
             .keys()
@@ -74,8 +74,8 @@ impl NodeScrubbers {
         }
     }
 
-    /// Passes on an operator's scrub request. Requests are numbered in increasing order. Each disk
-    /// that has not yet seen `request_number` starts a cycle immediately.
+    /// Forwards an operator's scrub request to the scrubbers. Requests are numbered in increasing
+    /// order. Each scrubber that has not yet seen `request_number` starts a cycle immediately.
     pub fn request_cycle(&self, request_number: u64) {
         self.latest_request_number
             .send_if_modified(|current_number| {

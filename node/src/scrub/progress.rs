@@ -1,4 +1,5 @@
-//! Scrub progress and the bad shards found, reported in heartbeats and shown by `tenfour status`.
+//! Counters for scrub progress and for the bad shards that scrub has found. They are reported in
+//! heartbeats and shown by `tenfour status`.
 
 use super::state::{ScrubPhase, ScrubState};
 use parking_lot::Mutex;
@@ -30,7 +31,7 @@ struct DiskCounters {
 }
 
 impl ScrubCounters {
-    /// Records a disk's scrub state, and the total size of the shards on it.
+    /// Records a disk's scrub state. `bytes_to_read` is the total size of the shards on the disk.
     pub(super) fn set_state(&self, disk_id: DiskId, state: ScrubState, bytes_to_read: u64) {
         let mut counters_by_disk = self.0.lock();
         let disk_counters = counters_by_disk.entry(disk_id).or_default();

@@ -1,5 +1,5 @@
-//! A disk's scrub state, which is checkpointed in the disk's shard index. A scrub cycle is one pass
-//! over the disk.
+//! A disk's scrub state. It is checkpointed in the key-value database that holds the disk's shard
+//! index. A scrub cycle is one pass over the disk.
 //!
 //! Time is measured as the disk's total uptime, accumulated across restarts, so that wall-clock
 //! changes do not affect the schedule. Losing the checkpoint costs one extra cycle.
@@ -8,13 +8,14 @@ use crate::store::ShardKey;
 use std::time::Duration;
 use tenfour_types::DiskId;
 
-/// The checkpoint's key in the index.
+/// The checkpoint's key in the shard index's database.
 pub(super) const STATE_KEY: &str = "scrub";
 const FORMAT_VERSION: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum ScrubPhase {
-    /// The stripe table is being compared with the disk's index.
+    /// The metadata service's stripe table is being compared with the disk's shard index, to find
+    /// missing shards.
     CompareTable,
     /// The shard copies on the disk are being verified in key order. Holds the key of the last
     /// verified copy, if any.
@@ -34,16 +35,16 @@ pub(super) struct ScrubState {
     pub(super) cycle_start_s: u64,
     /// When the last cycle ended.
     pub(super) last_cycle_end_s: Option<u64>,
-    /// The number of the latest operator request that the current cycle will satisfy. Operators'
-    /// scrub requests are numbered in increasing order.
+    /// An operator's scrub requests are numbered in increasing order. This is the number of the
+    /// latest request that the current cycle will satisfy.
     pub(super) covered_request_number: u64,
     /// The number of the latest operator request that was completed.
     pub(super) completed_request_number: u64,
     /// Bytes that the cycle has read.
     pub(super) bytes_read: u64,
-    /// The disk's next write sequence number when the cycle started. The cycle skips copies that
-    /// were written since then. Otherwise it would never finish on a disk that is written faster
-    /// than it is scrubbed.
+    /// The sequence number that the disk's next write would have received when the cycle started.
+    /// The cycle skips copies that were written since then. Otherwise it would never finish on a
+    /// disk that is written faster than it is scrubbed.
     pub(super) sequence_limit: u64,
 }
 
@@ -55,7 +56,8 @@ const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
 const FIRST_CYCLE_SPREAD_DIVISOR: u32 = 5;
 
 impl ScrubState {
-    /// Returns whether a cycle should start, on request or on schedule.
+    /// Returns whether a cycle should start, either because an operator requested one or because
+    /// one is scheduled.
     pub(super) fn is_cycle_due(
         &self,
         disk_id: DiskId,
@@ -159,8 +161,8 @@ impl ScrubState {
 
 /// Returns the delay before a disk's first cycle.
 ///
-/// To stagger the disks, the delay depends on the fractional part of the disk id times the golden
-/// ratio. These fractions are evenly spread for any number of disks.
+/// To stagger the disks, the delay grows with the fractional part of `disk_id * golden ratio`.
+/// These fractional parts are evenly spread for any number of disks.
 fn first_cycle_delay(disk_id: DiskId, cycle_period: Duration) -> Duration {
     let fixed_point_fraction = disk_id.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle_period)

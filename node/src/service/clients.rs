@@ -2,12 +2,12 @@
 //! instead of through a gateway.
 //!
 //! Clients share no memory, listener or RDMA protection domain with the cluster's internal traffic.
-//! To connect, a client needs a ticket issued by a gateway. It gets no access to the node's memory,
-//! and is disconnected if it sends anything.
+//! To connect, a client needs a ticket issued by a gateway. The client gets no access to the node's
+//! memory, and is disconnected if it sends anything.
 //!
-//! The exception is a shared-memory (`shm`) client, which maps its connection's whole buffer pool.
-//! Each such client therefore gets a private pool. That pool only ever holds verified bytes that a
-//! gateway requested for the client.
+//! A shared-memory (`shm`) client does access node memory, because it maps its connection's whole
+//! buffer pool. Each such client therefore gets a private pool. That pool only ever holds verified
+//! bytes that a gateway requested for the client.
 
 use super::session::wait_for_stop;
 use crate::StartError;
@@ -30,8 +30,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of connections to this node per client session. A client opens its session with a
-/// gateway. The limit allows for the current connection and its replacement.
+/// Maximum number of connections to this node per client session. A client opens a session with a
+/// gateway, and its ticket carries the session id. The limit allows for the current connection and
+/// its replacement.
 const CONNECTIONS_PER_SESSION_MAX: usize = 2;
 /// Maximum number of chunks that are held in memory for one client, so that a stalled client cannot
 /// starve the others. A chunk is a requested byte range of a shard.
@@ -68,8 +69,8 @@ pub(super) struct DirectReadClients {
     node_id: NodeId,
     cluster_key: ClusterKey,
     private_pool_config: DomainConfig,
-    /// Limits the number of `shm` clients. Their private pools together may use half of
-    /// `client_bytes`.
+    /// Limits the number of `shm` clients, so that their private pools together use at most half of
+    /// `NodeConfig::client_bytes`.
     private_pool_permits: Semaphore,
     /// The connections of each session, oldest first.
     clients_by_session: Mutex<HashMap<u64, Vec<Arc<ConnectedClient>>>>,
@@ -130,16 +131,17 @@ impl DirectReadClients {
         Ok((direct_read_clients, listeners))
     }
 
-    /// Returns the pool into which chunks for connected clients are read. No client can map it.
+    /// Returns the listeners' buffer pool, into which chunks are read from disk. Unlike a private
+    /// pool, it cannot be mapped by any client.
     pub(super) fn node_only_pool(&self) -> Option<&Pool> {
         self.listener_domain.as_ref().map(Domain::pool)
     }
 
     /// Looks up the connection on which to send data to a client, and marks it as recently used.
     ///
-    /// If the connection is unknown, waits briefly for it to appear in `clients_by_session`. The client
-    /// learns the connection id during the handshake, so the gateway's first request can arrive
-    /// before this node has registered the connection.
+    /// If the connection is unknown, waits briefly for it to appear in `clients_by_session`. The
+    /// client learns the connection id during the handshake, and passes it to the gateway. The
+    /// gateway's first request can therefore arrive before this node has registered the connection.
     pub(super) async fn wait_for_client(
         &self,
         session_id: u64,
@@ -229,7 +231,7 @@ impl DirectReadClients {
     }
 
     /// Accepts a connection and registers it in `clients_by_session`. Returns after the connection
-    /// has closed. The node closes it if it becomes idle or if the client sends anything.
+    /// has closed. The node closes the connection if it is idle, or if the client sends anything.
     async fn accept_and_hold_connection(
         &self,
         incoming: IncomingConnection,
@@ -286,8 +288,9 @@ impl DirectReadClients {
     }
 }
 
-/// Opens the RDMA device for direct reads over the dynamically connected (DC) transport, unless
-/// they are disabled. Uses the device of the first `verbs` listener, if there is one.
+/// Opens the RDMA device for direct reads over the dynamically connected (DC) transport. Returns
+/// `None` if that transport is disabled. Uses the device of the first `verbs` listener, if there is
+/// one.
 fn open_dc_domain(
     config: &NodeConfig,
     endpoints: &[Endpoint],

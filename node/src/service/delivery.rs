@@ -118,7 +118,7 @@ impl GatewayDeliveries {
 
     async fn respond(&self, request_id: u32, result: DeliveryResult) {
         let message = FromNode::Delivered { request_id, result }.to_bytes();
-        // Ignore errors: the `Session` that serves this gateway handles connection failures.
+        // Ignore errors: the `PeerSession` that serves this gateway handles connection failures.
         let _ = self.gateway_connection.post_send(message.into()).await;
     }
 
@@ -154,12 +154,14 @@ impl GatewayDeliveries {
         Ok(chunk.chunk_digest)
     }
 
-    /// Delivers a chunk over the DC transport, in two steps. First reads the chunk and reports it
-    /// as ready. Then writes it to the client, if the gateway sends `StartWrite` within
-    /// `DC_WRITE_START_TIMEOUT`.
+    /// Delivers a chunk over the DC transport, in two steps:
     ///
-    /// After that timeout, the gateway knows that no write will start, even if this node is
-    /// unresponsive.
+    /// 1. Reads the chunk, and tells the gateway that it is ready.
+    /// 2. Writes the chunk to the client, if the gateway sends `StartWrite` within
+    ///    `DC_WRITE_START_TIMEOUT`.
+    ///
+    /// Once that timeout has passed, the gateway can be sure that no write will start, even if this
+    /// node is unresponsive.
     async fn write_to_dc_target(
         &self,
         request_id: u32,
@@ -224,7 +226,8 @@ impl GatewayDeliveries {
             lid: dc_destination.lid,
         };
         let queue_pair = domain.connect_dc_target(&dc_target).await.map_err(|error| {
-            // Warn once: this is the only sign that the node's device lacks DC transport.
+            // Log the first failure as a warning. It is the operator's only hint if the node's
+            // device does not support the DC transport.
             static WARNED: Once = Once::new();
             WARNED.call_once(|| {
                 tracing::warn!(

@@ -7,23 +7,23 @@
 //! The check only saves work. Without it, a shard could be stored on its slot's former disk, and
 //! repair would have to move it.
 //!
-//! Few requests are therefore rejected. For example, none are rejected because a node went down or
-//! came back, a slot finished moving, or slots moved between other nodes. The rules are:
+//! Most map changes therefore cause no rejections. Examples are a node that goes down or comes
+//! back, a slot that finishes moving, and slots that move between other nodes. The rules are:
 //!
-//! - A *store* is rejected if, since the sender's epoch, a slot was moved off the destination disk,
-//!   or that disk stopped accepting shards.
+//! - A *store* is rejected if the destination disk has lost a slot, or stopped accepting shards,
+//!   since the sender's epoch.
 //! - A *fetch* of an existing shard is never rejected.
 //! - A *fetch* of an absent shard fails with `StaleEpoch` if a store would be rejected, and with
 //!   `NotFound` otherwise.
-//! - A request for an unknown (replaced) disk fails with `StaleEpoch` if the sender's map is older
-//!   than this node's.
+//! - A request for an unknown disk, such as a replaced one, fails with `StaleEpoch` if the sender's
+//!   map is older than this node's.
 //!
 //! Invariant: a sender whose map is as new as this node's is never rejected as stale. A rejected
 //! sender therefore needs to refresh its map and retry only once.
 //!
 //! A disk serves no requests if the disk or its node is marked out. A poisoned disk is one that had
-//! a fatal error. It accepts no writes, but still serves reads, because it may hold the last copy
-//! of a shard and checksums catch corruption.
+//! a fatal error. It accepts no writes. It still serves reads, because it may hold the last copy of
+//! a shard, and checksums catch corruption.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -41,8 +41,8 @@ pub(crate) struct EpochCheck {
 #[derive(Default)]
 struct LatestMap {
     map: Arc<ClusterMap>,
-    /// For each local disk, the latest epoch in which a placement group slot was moved off it, or
-    /// in which it stopped accepting new shards.
+    /// For each local disk, the latest epoch in which the disk lost a slot or stopped accepting new
+    /// shards.
     slot_loss_epochs: HashMap<DiskId, Epoch>,
 }
 
@@ -120,8 +120,8 @@ impl EpochCheck {
     /// Returns the local disks that lost a slot or stopped accepting new shards between the two
     /// maps.
     ///
-    /// After a restart, `old_map` is empty. The result is then every local disk from which a slot
-    /// is still moving.
+    /// After a restart, `old_map` is empty. The result is then every local disk that is the source
+    /// of an unfinished slot move.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
         let is_local = |disk_id: &DiskId| new_map.node_of(*disk_id) == Some(self.node_id);
         let mut disk_ids: Vec<DiskId> = match old_map.epoch {
@@ -235,8 +235,8 @@ mod tests {
             Ok(()),
             "failures of other nodes and disks do not make a sender stale"
         );
-        // Double the cluster, so that slots move off every node. If only one node were added, it
-        // might take over just the poisoned disk's slots.
+        // Double the number of nodes, so that slots move off every existing node. A single new node
+        // might take over only the poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| add_node(map, id));
             map.groups = rebalance(&map.groups, map);

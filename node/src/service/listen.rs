@@ -22,8 +22,8 @@ use tenfour_types::{Epoch, Remote, Wire};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// Maximum number of connections per endpoint. It must be high enough for all gateways plus, during
-/// a large repair, most other nodes.
+/// Maximum number of connections per endpoint. It must be high enough for all gateways and most
+/// other nodes, which connect during a large repair.
 const CONNECTIONS_MAX: usize = 2048;
 
 pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
@@ -91,8 +91,8 @@ fn slots_message_bytes(slot_count: u16) -> usize {
     .len()
 }
 
-/// The node's listeners and the tasks that serve their connections. Covers both the shard service
-/// and direct reads by clients.
+/// The node's listeners, both for the shard service and for direct reads by clients, and the tasks
+/// that serve their connections.
 pub(crate) struct NodeListeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
@@ -319,8 +319,8 @@ mod tests {
                 timeout: Duration::from_secs(30),
             };
             let connection = client_domain.connect(&endpoint, options).await.unwrap();
-            // Wait a little. If the node wrongly did not wait for memory, it would now send an
-            // empty list of slots.
+            // Keep the memory leased a little longer. A node that failed to wait for memory would
+            // send an empty list of slots during this time.
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(leased_buffers);
             let receive_result = connection.recv().await;

@@ -45,8 +45,8 @@ pub(crate) struct SharedNodeState {
     /// The state of the disks that are not open.
     pub(crate) unopened_disk_states: watch::Sender<DiskOpenStates>,
     pub(crate) epoch_check: EpochCheck,
-    /// Reconstructs shards on behalf of other nodes. Available only while this node's repair task
-    /// is running.
+    /// Reconstructs shards on behalf of other nodes. The weak reference is valid only while this
+    /// node's repair task is running.
     reconstructor: RwLock<Weak<ReconstructionHelper>>,
     /// The addresses of all nodes and metadata replicas, as last reported by the metadata service.
     topology: RwLock<Option<Arc<Topology>>>,

@@ -42,8 +42,8 @@ pub(super) enum StorageResponse {
     JobDropped,
 }
 
-/// The response to a successful fetch: shard data to send to the peer by RDMA WRITE, followed by a
-/// `Fetched` message.
+/// The response to a successful fetch. The shard data is sent to the peer by RDMA WRITE, and the
+/// `Fetched` message follows it.
 #[derive(Clone)]
 pub(super) struct FetchReply {
     shard_data: Frozen,

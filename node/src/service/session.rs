@@ -56,9 +56,9 @@ const VERIFY_REQUESTS_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
 
-/// Maximum size of a fetch result that a disk's reader thread sends itself over `tcp`. The
-/// session's task sends larger results. Sending over `tcp` copies and encrypts the data, which
-/// would delay the reader thread's other reads.
+/// Maximum size of a fetch result that a disk's reader thread sends itself over `tcp`. Larger
+/// results are sent by the session's task. A send over `tcp` copies and encrypts the data, so a
+/// large one would delay the reader thread's other reads.
 const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
 struct PendingVerify {
@@ -76,8 +76,8 @@ pub(super) struct PeerSession {
     staging_slot_grants: Vec<Option<Grant<Unsealed>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` allocates
-    /// the buffer for the first one.
+    /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` is the
+    /// allocation in progress for the first of them.
     waiting_fetches: VecDeque<FetchRequest>,
     pending_buffer_lease: Option<BufferLeaseFuture>,
     /// Number of fetches that have a buffer and are not finished. Shared with the reader threads,
@@ -113,8 +113,9 @@ impl PeerSession {
         reservation: SlotReservation,
         is_background_peer: bool,
     ) -> Self {
-        // The channel is unbounded, but cannot grow without limit. Each entry belongs to a staging
-        // slot, a fetch, a list request or a shard being verified, and each of those has a limit.
+        // The channel is unbounded, but cannot grow without limit. Each response belongs to a
+        // staging slot, a fetch, a list request or a shard being verified, and the number of each
+        // of those is limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             direct_read_deliveries: GatewayDeliveries::new(node_state.clone(), connection.clone()),
@@ -579,8 +580,9 @@ impl PeerSession {
             let result = result.map_err(|(_, error)| error).and_then(|fetched| {
                 FetchReply::new(request.request_id, request.peer_memory, fetched)
             });
-            // Sending from the reader thread avoids waking the session's task. If the send queue is
-            // full or the connection has failed, pass the result to that task instead.
+            // Send the reply from the reader thread, which avoids waking the session's task. If the
+            // send queue is full or the connection has failed, pass the result to the session's
+            // task instead.
             if can_reader_thread_post
                 && let Ok(reply) = &result
                 && let Some(Ok(_)) = reply.clone().post(&connection).now_or_never()
@@ -739,7 +741,8 @@ impl PeerSession {
     }
 
     async fn send_message(&mut self, message: &FromNode) -> Result<(), SessionError> {
-        // The completion is not awaited: a failure closes the connection, which ends the session.
+        // Do not wait for the send to complete. If it fails, the connection closes, which ends the
+        // session.
         self.connection
             .post_send(Bytes::from(message.to_bytes()))
             .await?;

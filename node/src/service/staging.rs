@@ -1,5 +1,5 @@
-//! Divides the registered staging memory among peers, in staging slots. A slot is a buffer into
-//! which a peer writes one shard at a time.
+//! Divides the RDMA-registered staging memory into staging slots, and allots them to peers. A
+//! staging slot is a buffer into which a peer writes one shard at a time.
 
 use crate::store::fetch_buffer_bytes;
 use std::sync::Arc;
@@ -66,8 +66,8 @@ impl SlotReservation {
     /// Allocates buffers for the reserved slots. Waits for the first buffer, but takes the others
     /// only if they are free now.
     ///
-    /// A peer gets no further buffers while it stays connected. Without the wait, it could end up
-    /// with none, and could never store a shard.
+    /// The wait is needed because a peer gets buffers only when it connects. A peer that got none
+    /// could never store a shard.
     pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut buffers = Vec::with_capacity(self.slot_count);
         if self.slot_count > 0 {

@@ -18,8 +18,8 @@ use tokio::time::timeout;
 const STALL_CHECKS_PER_TIMEOUT: u32 = 8;
 
 impl<M: RecordMemory> DiskStore<M> {
-    /// Awaits `operation`, but returns [`ShardError::Overloaded`] once the disk has spent
-    /// `stall_timeout` on a single I/O. Jobs that were already submitted may still complete.
+    /// Awaits `operation`, but returns [`ShardError::Overloaded`] once any single I/O on the disk
+    /// has been running for `stall_timeout`. Jobs that were already submitted may still complete.
     pub async fn with_stall_timeout<T>(
         &self,
         stall_timeout: Duration,

@@ -7,16 +7,16 @@
 //! to the log again (see `moves`). A victim's tombstone is appended again only if the record that
 //! it deletes is still on the disk. I/O is rate-limited unless the disk is nearly full.
 //!
-//! Each use of a segment file is a *generation*, and has its own `generation_id`.
+//! Segment files are reused. Each use of a file is a *generation*, and has its own `generation_id`.
 //!
 //! While the shard index is being rebuilt, the compactor cannot tell which records are live. It
 //! scans segments into the index instead (see `backfill`).
 //!
 //! Invariant: a segment that could not be emptied is retried only when one of these holds:
 //!
-//! - It has fewer live records than before.
-//! - Half of the disk's segments have been reused. About half of its tombstones are then obsolete,
-//!   because the records that they delete have been overwritten.
+//! - It has fewer live records than at the last attempt.
+//! - Half of the disk's segments have been reused since that attempt. About half of the segment's
+//!   tombstones are then obsolete, because the records that they delete have been overwritten.
 
 mod backfill;
 
@@ -48,22 +48,23 @@ pub(super) struct Compactor<D: Disk, M> {
     /// Compaction attempts that did not empty their segment, keyed by the segment's
     /// `generation_id`.
     incomplete_attempts: HashMap<u64, IncompleteAttempt>,
-    /// Tombstones for the old copies of moved records. An error kept them from being written.
-    /// Without them, deleting a new copy and then rebuilding the index would resurrect the old one.
+    /// Tombstones for the old copies of moved records, which could not be written because of an
+    /// error. Without these tombstones, deleting a new copy and then rebuilding the index would
+    /// resurrect the old copy.
     ///
-    /// This excludes the tombstones that are stored in a victim, because the next scan of that
+    /// Tombstones that were read from a victim are not kept here, because the next scan of that
     /// victim finds them again.
     pending_tombstones: Vec<Tombstone>,
-    /// An emptied segment can be freed only after an index checkpoint. This is when emptied
-    /// segments started to wait for one.
+    /// An emptied segment can be freed only after an index checkpoint. This is the time since which
+    /// emptied segments have been waiting for one.
     checkpoint_wait_started_at: Option<Instant>,
 }
 
 struct IncompleteAttempt {
     /// Number of live records that remained.
     live_record_count: u64,
-    /// Compaction is retried once the disk's `next_order` exceeds this value, even if
-    /// `live_record_count` has not decreased. `next_order` increases whenever a segment is created
+    /// Compaction is retried once the disk's `next_order` counter exceeds this value, even if
+    /// `live_record_count` has not decreased. That counter increases whenever a segment is created
     /// or reused.
     retry_after_order: u64,
 }
@@ -75,7 +76,7 @@ struct LiveContents {
     tombstones: Vec<Tombstone>,
 }
 
-/// Uniquely identifies the copy that a tombstone deletes.
+/// Returns a key that uniquely identifies the record that a tombstone deletes.
 fn tombstone_id(tombstone: &Tombstone) -> (u64, u64) {
     (tombstone.segment_generation_id, tombstone.sequence)
 }
@@ -128,8 +129,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .get_or_insert_with(Instant::now);
         if waiting_since.elapsed() >= TRUNCATE_DELAY.scaled() {
             self.checkpoint_wait_started_at = None;
-            // An empty `MoveBatch` makes the appender start a checkpoint. Ignore a full queue,
-            // because a disk that busy takes checkpoints anyway.
+            // An empty `MoveBatch` makes the appender start a checkpoint. Ignore the error if the
+            // queue is full, because such a busy disk takes checkpoints anyway.
             let (sender, _) = sync_channel(1);
             drop(
                 self.append_queue
@@ -175,7 +176,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         } = self.find_live_contents(header)?;
         let usable_bytes = self.shared.space.segment_bytes - FIRST_RECORD_OFFSET;
         // If the needed tombstones alone would fill more than half a segment, skip compaction until
-        // some become obsolete.
+        // some of them become obsolete.
         if tombstones.len().div_ceil(TOMBSTONES_PER_RECORD_MAX) * BLOCK_BYTES
             <= usable_bytes as usize / 2
         {
@@ -256,8 +257,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Marks the segment's tombstones as no longer needed, so that the segment can be reused. They
-    /// must already have been rewritten elsewhere.
+    /// Marks the segment's tombstones as no longer needed, so that the segment can be reused. The
+    /// tombstones must already have been rewritten elsewhere.
     fn clear_tombstone_refs(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);

@@ -79,7 +79,7 @@ impl OpenError {
     ///
     /// A problem that an operator can fix is not a loss, for example a directory that holds the
     /// wrong disk. A read-only file system counts as a loss, because it usually results from disk
-    /// errors. It also counts as one for a disk that is already in service.
+    /// errors. A disk that becomes read-only while in service is treated as lost too.
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,

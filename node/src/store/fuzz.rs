@@ -22,16 +22,17 @@ use tenfour_types::record::{
     BLOCK_TABLE_OFFSET, STAMP_BYTES, ShardHeader, payload_offset_bytes, shard_digest,
 };
 
-/// The generation id of the segment that `scan` builds. A segment file gets a new id each time it
-/// is reused. The scanner accepts a record only if the record's prefix (its *stamp*) holds this id.
+/// The generation id of the segment that `scan` builds. A segment file gets a new generation id
+/// each time it is reused. The scanner accepts a record only if the record's prefix (its *stamp*)
+/// holds this id.
 const SEGMENT_GENERATION_ID: u64 = 0x1122_3344_5566_7788;
-/// Input bytes per block of a scanned segment. The rest of each block is zero, so that a short
-/// input covers many blocks.
+/// Number of input bytes that go into each block of a scanned segment. The rest of each block is
+/// zero, so that a short input covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
 const SEGMENT_BLOCKS_MAX: usize = 64;
 
-/// Fuzzes the decoder of a single superblock copy, with the input unchanged and with a corrected
-/// checksum.
+/// Fuzzes the decoder for one copy of the superblock. Tries the input both unchanged and with a
+/// corrected checksum.
 pub fn superblock(bytes: &[u8]) -> bool {
     let round_trips = |bytes: &[u8]| {
         Superblock::from_bytes(bytes)
@@ -48,7 +49,7 @@ pub fn superblock(bytes: &[u8]) -> bool {
     round_trips(&with_valid_block_crcs(bytes, &[0])) | round_trips(bytes)
 }
 
-/// Fuzzes the decoder of a single segment header copy, and the parser of segment file names.
+/// Fuzzes the decoder for one copy of a segment header, and the parser of segment file names.
 pub fn segment(bytes: &[u8]) -> bool {
     let round_trips = |bytes: &[u8]| {
         SegmentHeader::from_bytes(bytes).is_some_and(|decoded| {
@@ -69,7 +70,8 @@ pub fn segment(bytes: &[u8]) -> bool {
     round_trips(&with_valid_block_crcs(bytes, &[0])) | round_trips(bytes) | segment_number.is_some()
 }
 
-/// Fuzzes the index's row formats.
+/// Fuzzes the decoders of the shard index's entries: rows, checkpoint markers and segment
+/// summaries.
 pub fn index(bytes: &[u8]) -> bool {
     let row = IndexRow::from_bytes(bytes);
     assert!(row.is_none_or(|row| IndexRow::from_bytes(&row.to_bytes()) == Some(row)));
@@ -273,9 +275,9 @@ enum DigestSource {
     Payload,
 }
 
-/// Returns a copy of a record with its checksums corrected: those of the stamp, the header and any
-/// tombstones, and the shard digest. With [`DigestSource::Payload`], also recomputes the table of
-/// block checksums.
+/// Returns a copy of a record with corrected checksums. Corrects the checksums of the stamp, the
+/// header and any tombstones, and the shard digest. With [`DigestSource::Payload`], also recomputes
+/// the table of block checksums.
 fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     let mut record = with_valid_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
@@ -527,8 +529,8 @@ mod tests {
                 .copied()
                 .collect()
         };
-        // End each input with an extra record, because the last block lies beyond the segment's end
-        // and is not scanned.
+        // End each input with an extra record. The input's last block lies beyond the segment's
+        // end, so it is not scanned.
         let (empty_block, last_record) = (vec![0; BLOCK_BYTES], shard_record(1, 0, 90));
         let two_shards = [
             shard_record(0, 0, 3),

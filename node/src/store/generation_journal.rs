@@ -5,22 +5,22 @@
 //! generations consecutively. That number is the generation's *order*.
 //!
 //! The shard index's last checkpoint holds the segment headers as of that time. The journal tells
-//! startup which segments have started a new generation since. Startup reads only their headers
-//! from the segment files.
+//! startup which segments have started a new generation since then. Startup reads the headers of
+//! only those segments from their files.
 //!
 //! File layout, by byte offset:
 //!
-//! - 0: a ring of 1024 segment headers, 64 bytes each. Order N is at position N % 1024, and unused
-//!   entries are zero.
+//! - 0: a ring of 1024 segment headers, 64 bytes each. The header with order N is at position N %
+//!   1024. Unused entries are zero.
 //! - 65536: a second copy of the ring.
 //!
 //! Each generation is recorded here durably before its segment header is written.
 //!
-//! Invariant: while the journal file exists, every new generation is recorded in it. A recreated
-//! file starts with the newest generation.
+//! Invariant: while the journal file exists, every new generation is recorded in it. When the file
+//! is recreated, its first entry is the newest generation.
 //!
-//! The journal is therefore complete since a checkpoint if it contains the checkpoint's last
-//! generation, and no order after that is missing.
+//! The journal therefore lists all generations since a checkpoint if it contains the checkpoint's
+//! last generation, and no later order is missing.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -57,8 +57,9 @@ impl<F> GenerationJournal<F> {
         }
     }
 
-    /// Opens the journal for writing. If it is missing or does not contain `newest_header`, creates
-    /// a new one. If creation fails, removes the partial file, so that startup cannot rely on it.
+    /// Opens the journal for writing. Creates a new journal if the file is missing or does not
+    /// contain `newest_header`. If creation fails, removes the partial file, so that startup does
+    /// not rely on it.
     pub(super) fn open_or_create<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::IoEngine,
@@ -127,8 +128,8 @@ impl<F> GenerationJournal<F> {
     /// Returns the numbers of the segments that may have changed since a checkpoint. `next_order`
     /// is the order of the first generation started after the checkpoint.
     ///
-    /// The result covers all generations from `next_order - 1` on. Returns `None` if the journal
-    /// lacks any of them.
+    /// The result covers all generations with an order of `next_order - 1` or higher. Returns
+    /// `None` if the journal lacks any of them.
     pub(super) fn segments_since(&self, next_order: u64) -> Option<BTreeSet<u32>> {
         let newest_order = self
             .ring

@@ -1,5 +1,5 @@
-//! The `DiskStore` methods that scrub and repair use. They find missing shards, track the shards
-//! that must be rebuilt, and save small values that the scrubber keeps across restarts.
+//! The `DiskStore` methods that scrub and repair use. These methods find missing shards, track the
+//! shards that must be rebuilt, and save small values that the scrubber keeps across restarts.
 //!
 //! Nothing here reads shard records. Calls may block on I/O to the shard index, so async callers
 //! must use `run_blocking`.
@@ -64,7 +64,8 @@ impl<D: Disk> ShardInventory for Arc<SharedDiskState<D>> {
 }
 
 impl<M> DiskStore<M> {
-    /// Returns the shards that are not in the index, or whose segment is gone. Reads no records.
+    /// Returns those of `keys` that are not in the shard index, or whose segment file is gone.
+    /// Reads no records.
     pub fn find_missing(&self, mut keys: Vec<ShardKey>) -> Result<Vec<ShardKey>, ShardError> {
         let mut lookup_result = Ok(());
         keys.retain(|key| match self.shared_state.is_missing(key) {
@@ -88,7 +89,8 @@ impl<M> DiskStore<M> {
     }
 
     /// Returns the value last passed to [`Self::save_value`]. A power loss may bring back an older
-    /// value. Returns `None` if the index has been lost since.
+    /// value. Returns `None` if the shard index, which stores the value, has been lost since it was
+    /// saved.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.shared_state.load_value(name)
     }

@@ -6,7 +6,8 @@
 //! - When idle, checks that the disk's directory still exists.
 //!
 //! Each use of a segment file is a *generation*. A disk numbers its generations consecutively, and
-//! that number is the generation's *order*.
+//! that number is the generation's *order*. A *write head* is a segment that is open for appends,
+//! with its current write position.
 //!
 //! Invariants:
 //!
@@ -30,12 +31,12 @@ use std::time::{Duration, Instant};
 use tenfour_types::bugs::{Bug, is_planted};
 
 const ZERO_BUFFER_BYTES: usize = 256 << 10;
-/// Minimum amount zeroed per flush.
+/// Minimum number of bytes that are zeroed per flush.
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// Interval between directory checks. A full disk rechecks its free space at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long writes to a reopened index may keep failing before the index is considered corrupt.
-/// Applies only if its database (fjall) reports no cause for the failures.
+/// Applies only if the index's database (fjall) reports no cause for the failures.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct MaintenanceWorker<D: Disk> {
@@ -53,8 +54,8 @@ pub(super) struct MaintenanceWorker<D: Disk> {
     /// When checkpoint writes started failing for a reason other than a full disk.
     index_failing_since: Option<Instant>,
     rebuild_limiter: RebuildLimiter,
-    /// `None` until the journal is opened. A journal is created only if checkpoints include segment
-    /// headers and the disk has space for it.
+    /// The generation journal, or `None` until it is opened. A journal is created only if
+    /// checkpoints include segment headers and the disk has space for it.
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_segment_to_check: u32,
@@ -134,7 +135,8 @@ impl<D: Disk> MaintenanceWorker<D> {
         }
     }
 
-    /// Waits for the next task. Zeroing space that the appender will soon need has priority.
+    /// Waits for the next task. The highest priority is to zero the space that the appender will
+    /// soon need.
     fn wait_for_next_task(&mut self) -> MaintenanceTask {
         let space = &self.shared.space;
         let mut state = space.lock();
@@ -181,7 +183,8 @@ impl<D: Disk> MaintenanceWorker<D> {
             if let Some(task) = background_task {
                 return task;
             }
-            // Run the check on schedule, however often the thread is woken.
+            // Run the periodic check on schedule, no matter how often the thread is woken in
+            // between.
             if self.last_check_at.elapsed() >= CHECK_INTERVAL {
                 self.last_check_at = Instant::now();
                 state.clear_full_flags();
@@ -207,8 +210,8 @@ impl<D: Disk> MaintenanceWorker<D> {
     /// Checks one segment's header per call, in rotation. Rewrites the header if both its copies
     /// are bad, because an index rebuild would otherwise miss the segment.
     ///
-    /// This is needed only if checkpoints include the segment headers. If they do not, startup
-    /// reads every header anyway.
+    /// This is needed only if checkpoints include the segment headers, because startup then does
+    /// not read them from the files. Otherwise startup reads and checks every header.
     fn check_next_segment_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
@@ -303,8 +306,8 @@ impl<D: Disk> MaintenanceWorker<D> {
         };
         let (start, end) = (start_offset.into(), end_offset.into());
         // If the disk is receiving large records, extend the file with `fallocate` instead of
-        // writing zeroes. That works only at the end of the file. Space within its current length
-        // may hold partial writes from a crash, and must be overwritten.
+        // writing zeroes. That works only at the end of the file. Space within the file's current
+        // length may hold partial writes from a crash, and must be overwritten.
         let has_large_records = self.shared.space.lock().has_large_records;
         let allocate_result = if has_large_records && self.shared.disk.length(file)? == start {
             // No flush is needed: the flush of the first record written here also persists the
@@ -412,9 +415,9 @@ impl<D: Disk> MaintenanceWorker<D> {
             None => self.create_segment(&header),
         });
         if result.is_err() {
-            // Skip this order, because the journal may already contain it. `next_order` cannot
-            // simply be incremented before the attempt: a checkpoint taken meanwhile must show the
-            // generation as not yet started.
+            // Skip this order, because the journal may already contain it. Incrementing
+            // `next_order` before every attempt would be simpler, but a checkpoint taken during the
+            // attempt must show the generation as not yet started.
             shared.space.lock().next_order += 1;
         }
         match result {
@@ -434,8 +437,8 @@ impl<D: Disk> MaintenanceWorker<D> {
         Ok(())
     }
 
-    /// Opens the generation journal if checkpoints rely on it. Also opens a journal that already
-    /// exists, because it must be kept up to date.
+    /// Opens the generation journal if checkpoints rely on it. A journal that already exists is
+    /// opened in any case, because it must be kept up to date.
     ///
     /// It is not an error if the disk has no space for the journal. The next startup then reads all
     /// segment headers.
@@ -530,8 +533,8 @@ impl<D: Disk> MaintenanceWorker<D> {
         self.shared.space.space_ready.notify_all();
     }
 
-    /// Writes frozen rows to the index files. If the disk is full, the rows stay in memory, which
-    /// is safe because they can be recovered from the segments.
+    /// Writes frozen rows to the index files. If the disk is full, the rows stay in memory. That is
+    /// safe, because after a crash they can be recovered from the segments.
     fn write_checkpoint(&mut self, frozen_rows: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal_if_needed() {
@@ -589,15 +592,15 @@ impl<D: Disk> MaintenanceWorker<D> {
 
 /// Returns whether an index that still fails after being reopened may yet recover.
 ///
-/// fjall hides the errors of its background threads. An error without a cause may therefore be just
-/// a temporary lack of file descriptors.
+/// fjall does not report the cause of errors in its background threads. An error without a cause
+/// may therefore be just a temporary lack of file descriptors.
 fn is_index_error_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// Returns a task that zeroes the next range of the segment. Returns `None` if `ahead_bytes` are
-/// already zeroed beyond its last record.
+/// Returns a task that zeroes the next range of the write head's segment. Returns `None` if
+/// `ahead_bytes` are already zeroed beyond the segment's last record.
 ///
 /// If little zeroed space is left, the range is kept small, because the appender may be waiting for
 /// it.

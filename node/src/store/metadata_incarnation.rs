@@ -34,7 +34,7 @@ const GROUP_ENTRY_BYTES: usize = 16;
 /// are omitted.
 const METADATA_GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_ENTRY_BYTES;
 
-/// The state of the metadata service, as last seen by a disk.
+/// The state of the metadata service, as last recorded on a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetadataIncarnation {
     /// A random id (`StateMark`) that changes when the service is restored or reinitialised.

@@ -3,10 +3,12 @@
 //!
 //! Each disk has five threads:
 //!
-//! - `appender` writes records in group commits.
-//! - Two `reader` threads serve reads, so that large reads do not delay small ones.
-//! - `maintenance` zeroes segments before they are used, and writes index checkpoints.
-//! - `compact` reclaims space.
+//! - The appender thread (`appender`) writes records in group commits.
+//! - Two reader threads (`reader`) serve large and small reads separately, so that large reads do
+//!   not delay small ones.
+//! - The maintenance thread (`maintenance`) zeroes segments before they are used, and writes index
+//!   checkpoints.
+//! - The compactor thread (`compact`) reclaims space.
 //!
 //! [`DiskStore`] submits jobs to these threads without waiting. The store knows nothing about
 //! connections. The formats are described in `docs/ON_DISK.md`.
@@ -79,11 +81,12 @@ use tenfour_types::{ClusterId, DiskId, Level, NodeId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use view::ErasedDiskState;
 
-/// Capacity of each of a disk's job queues (appender and readers), per priority.
+/// Maximum number of jobs of each priority in each of a disk's job queues. The appender and each
+/// reader have their own queue.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. A restart advances the record sequence number by `RESTART_SEQUENCE_SKIP`,
-/// to get past any number used in the last segment. A segment must therefore hold fewer records
-/// than that.
+/// Maximum segment size. A segment must hold fewer than `RESTART_SEQUENCE_SKIP` records. A restart
+/// advances the record sequence number by that amount, to get past every number used in the last
+/// segment.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
@@ -117,8 +120,8 @@ pub struct DiskStore<M> {
     shared_state: Arc<dyn ErasedDiskState>,
     threads: Mutex<StorageThreads>,
     settings: DiskSettings,
-    /// Orders repair against garbage collection. Repair holds a read lock to keep copies from being
-    /// deleted. Garbage collection holds the write lock while it tombstones copies.
+    /// Synchronises repair with garbage collection. Repair holds a read lock to keep copies from
+    /// being deleted. Garbage collection holds the write lock while it tombstones copies.
     tombstone_lock: RwLock<()>,
     /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
@@ -176,8 +179,8 @@ impl<M: RecordMemory> DiskStore<M> {
     }
 
     /// Like `open`, but reports progress. If more than `foreground_segments_max` segments need
-    /// scanning, they are scanned in the background while the disk serves requests (see
-    /// [`Self::rebuild_progress`]).
+    /// scanning, returns without waiting for the scan. The segments are then scanned in the
+    /// background while the disk serves requests (see [`Self::rebuild_progress`]).
     pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: DiskSettings,
@@ -451,8 +454,8 @@ impl<M> DiskStore<M> {
         self.shared_state.io_mode()
     }
 
-    /// Returns the keys of the shards that need repair: their copies were found damaged, unreadable
-    /// or missing, and have not been rewritten since.
+    /// Returns the keys of the shards that need repair. These are the shards whose copies were
+    /// found damaged, unreadable or missing, and have not been rewritten since.
     pub fn damaged_keys(&self) -> Vec<ShardKey> {
         self.shared_state.damaged_keys()
     }
@@ -461,7 +464,8 @@ impl<M> DiskStore<M> {
     /// the guard while it confirms that a copy exists.
     ///
     /// Garbage collection waits for these guards in `lock_for_tombstoning`, and only then fetches
-    /// the cluster map again. Its map is therefore at least as new as the one that repair used.
+    /// the cluster map again. The map that garbage collection uses is therefore at least as new as
+    /// the one that repair used.
     pub async fn block_tombstoning(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
@@ -469,8 +473,8 @@ impl<M> DiskStore<M> {
     /// Acquires the exclusive tombstoning lock. Waits until all guards from `block_tombstoning` are
     /// dropped.
     ///
-    /// The caller must take the lock before its final check with the metadata service that the
-    /// shards are unreferenced. It must hold the lock until the tombstones are written.
+    /// The caller must take the lock before it asks the metadata service for the last time whether
+    /// the shards are unreferenced. The caller must hold the lock until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.tombstone_lock.write().await
     }
@@ -487,7 +491,8 @@ impl<M> DiskStore<M> {
         self.shared_state.save_metadata_incarnation(incarnation)
     }
 
-    /// Returns the cluster topology stored on this disk.
+    /// Returns the cluster topology that is stored on this disk. It lists the addresses of all
+    /// nodes and metadata replicas.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         self.topology.lock().clone()
     }

@@ -1,9 +1,9 @@
-//! Recovers a disk's state at startup. Finds the segment files of its log, their contents and the
-//! end of the log.
+//! Recovers a disk's state at startup. The disk's log consists of segment files, and its shard
+//! index maps each shard to a record in that log.
 //!
-//! Recovery reads the superblock and the shard index's last checkpoint. Segment headers that are
-//! not in the checkpoint are read from the segments. Recovery then replays the records written
-//! since the checkpoint. It is safe to crash at any point during recovery.
+//! Recovery reads the superblock and the shard index's last checkpoint. It takes segment headers
+//! from the checkpoint if it can, and from the segment files otherwise. It then replays the records
+//! written since the checkpoint. It is safe to crash at any point during recovery.
 //!
 //! Invariant: a segment that may hold a record is never removed or overwritten.
 //!
@@ -11,8 +11,8 @@
 //! quarantined, which means that its file is renamed and ignored. If too many headers are
 //! unreadable, the disk is considered failed instead.
 //!
-//! Invariant: records are made durable before they are replayed. After a crash or a failed flush, a
-//! record may be readable from the page cache and still be lost in a power failure.
+//! Invariant: recovery flushes records before it replays them. This is needed because, after a
+//! process crash or a failed flush, a record may exist only in the page cache.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
@@ -53,8 +53,8 @@ const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// matches `UNREADABLE_COPIES_MAX` in `reader/unreadable.rs`.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Recovers an opened disk. If more than `foreground_segments_max` segments need replay, skips the
-/// replay. Those segments are then scanned in the background, once the disk is in service.
+/// Recovers an opened disk. Skips the replay if it would cover more than `foreground_segments_max`
+/// segments. Those segments are then scanned in the background, once the disk is in service.
 pub(super) fn recover_disk<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -65,8 +65,8 @@ pub(super) fn recover_disk<D: Disk>(
     let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
     let index_dir = disk.index_dir();
     let index_open_result = Index::open(&index_dir, superblock.disk_generation)?;
-    // Read the segment headers before replacing a damaged index, because the disk itself may be
-    // failing.
+    // Read the segment headers before replacing a damaged index. If the whole disk is failing, this
+    // step returns an error and the index is left alone.
     let segments = load_segments(disk, superblock, index_open_result.as_ref().ok(), progress)?;
     let index = index_open_result.or_else(|rebuild_reason| {
         tracing::warn!(directory = %index_dir.display(), reason = rebuild_reason.to_string(), "{REBUILD_MESSAGE}");
@@ -79,8 +79,8 @@ pub(super) fn recover_disk<D: Disk>(
             .map(|log_end| (replay, log_end))
     };
     let (replay, log_end) = match run_replay(index) {
-        // Replay can fail on an index that opened cleanly, because its database (fjall) detects
-        // corruption only when it reads the data.
+        // Replay can fail on an index that opened cleanly, because the index's storage engine,
+        // fjall, detects corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(directory = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
             run_replay(Index::create(&index_dir, superblock.disk_generation)?)?
@@ -101,8 +101,8 @@ pub(super) fn recover_disk<D: Disk>(
     {
         let file = Arc::new(disk.open(&segment_file_name(segment_number))?);
         state.cache_file(segment_number, Arc::clone(&file));
-        // Do not assume that the space past the log's end is zeroed. Space is zeroed ahead of the
-        // writes, but the node may have crashed before those zeroes were flushed.
+        // Do not assume that the space past the log's end is zeroed. The node zeroes space before
+        // it appends there, but it may have crashed before those zeroes were flushed.
         state.active_head = Some(WriteHead {
             segment_number,
             file,
@@ -247,8 +247,8 @@ fn load_checkpointed_headers<D: Disk>(
     Ok(headers.filter(is_trusted).collect())
 }
 
-/// Reads the given segments' headers. Returns an error if the disk is probably failing: either all
-/// headers are unreadable, or more than `UNREADABLE_SEGMENTS_MAX` are.
+/// Reads the given segments' headers. Returns an error if all of them are unreadable, or more than
+/// `UNREADABLE_SEGMENTS_MAX` are. In that case the disk is probably failing.
 fn read_headers<D: Disk>(
     disk: &D,
     engine: &mut D::IoEngine,

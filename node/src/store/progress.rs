@@ -1,5 +1,5 @@
-//! Progress of a segment scan while a disk is opened or its index is rebuilt. Used for status
-//! reports and to detect a hung disk.
+//! Tracks the progress of the segment scan that runs while a disk is opened or its shard index is
+//! rebuilt. The node uses it to report status and to detect a hung disk.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

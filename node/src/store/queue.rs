@@ -1,12 +1,12 @@
-//! A bounded job queue for a storage thread, with many producers and one consumer that takes jobs
-//! in batches.
+//! A bounded job queue for a storage thread. It has many producers, and one consumer that takes
+//! jobs in batches.
 //!
-//! Foreground jobs have priority over background jobs (repair and scrub). Every batch still
-//! includes a few background jobs, and more of them if more are waiting. An urgent background task
-//! can therefore get more disk time by submitting more jobs at once.
+//! Foreground jobs have priority over background jobs, which come from repair and scrub. Every
+//! batch still includes a fraction of the waiting background jobs. An urgent background task can
+//! therefore get more disk time by submitting more jobs at once.
 //!
-//! A queue may have a *sibling*: another thread's queue for the same disk. Background jobs also
-//! yield to the sibling's foreground jobs.
+//! A queue may have a *sibling*, which is another thread's queue for the same disk. Background jobs
+//! also yield to the sibling's foreground jobs.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
-/// While the queue is busy with foreground jobs, a batch takes `1 / BACKGROUND_SHARE_DIVISOR` of
-/// the waiting background jobs, rounded up.
+/// While the queue is busy (see `BUSY_WINDOW`), a batch takes `1 / BACKGROUND_SHARE_DIVISOR` of the
+/// waiting background jobs, rounded up.
 const BACKGROUND_SHARE_DIVISOR: usize = 8;
-/// A queue is *busy* for this long after a foreground job, since more tend to follow. A busy queue
-/// takes fewer background jobs per batch.
+/// A queue counts as *busy* for this long after a foreground job is taken, since more are likely to
+/// follow. A busy queue puts fewer background jobs in each batch.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Jobs waiting for one thread.
@@ -70,8 +70,8 @@ impl<T> JobQueue<T> {
         self.push_to_deque(job, |state| &mut state.foreground_jobs)
     }
 
-    /// Like `push` for each job, but wakes the consumer only once, so that it takes the jobs as one
-    /// batch. Returns the jobs that were rejected.
+    /// Adds several foreground jobs, and returns those that were rejected. Wakes the consumer only
+    /// once, so that it takes the jobs as one batch.
     pub(super) fn push_all(&self, jobs: Vec<T>) -> Vec<PushError<T>> {
         if jobs.is_empty() {
             return Vec::new();

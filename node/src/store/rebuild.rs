@@ -1,11 +1,12 @@
-//! Replaces a disk's damaged shard index with an empty one while the disk stays in service.
+//! Replaces a disk's damaged shard index with an empty one, which is then refilled from the disk's
+//! log. The disk stays in service.
 //!
-//! The *gap* is the range of the disk's log that the new index does not cover yet. Appends are
-//! paused while the index is replaced, so that the gap has an exact end. A crash leaves either an
-//! index with no checkpoint, or a checkpoint that records the gap.
+//! The *gap* is the range of the log that the new index does not cover yet. Appends are paused
+//! while the index is replaced, so that the gap has an exact end. A crash leaves either an index
+//! with no checkpoint, or a checkpoint that records the gap.
 //!
-//! Invariant: while the new index is incomplete, a missing row is never taken to mean that the
-//! shard is absent.
+//! Invariant: while the new index is incomplete, a shard that is missing from it is never reported
+//! as absent.
 
 use super::DiskStore;
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -129,8 +130,8 @@ impl<M> DiskStore<M> {
 }
 
 impl<F> SpaceAccounting<F> {
-    /// Starts an append, unless the index is being replaced. On success, the index is not replaced
-    /// until [`Self::end_append`] is called.
+    /// Marks an append as in progress and returns true, unless the index is being replaced. The
+    /// index is then not replaced until [`Self::end_append`] is called.
     pub(super) fn try_start_append(&self) -> bool {
         let mut state = self.lock();
         state.is_appending = !state.is_rebuilding;

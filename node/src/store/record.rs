@@ -44,7 +44,8 @@ impl ShardKey {
     /// Length of [`ShardKey::to_bytes`].
     pub const BYTES: usize = 33;
 
-    /// Encodes stripe, index and digest, in that order, so that encoded keys sort by stripe.
+    /// Encodes the stripe id, shard index and digest, in that order, so that encoded keys sort by
+    /// stripe.
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         let (stripe, rest) = out.split_at_mut(StripeId::BYTES);
@@ -118,8 +119,8 @@ impl From<&ShardKey> for CopyKey {
     }
 }
 
-/// A verified shard record in memory, with zeroed padding. It still needs a stamp before it is
-/// written.
+/// A verified shard record in memory, with zeroed padding. [`Self::write_stamp`] must be called
+/// before the record is written to disk.
 pub struct VerifiedRecord<M> {
     memory: M,
     header: ShardHeader,
@@ -143,7 +144,7 @@ impl<M: RecordMemory> VerifiedRecord<M> {
     /// header. Returns `None` if the lengths are inconsistent.
     ///
     /// The caller must have verified the payload against `block_checksums`, and derived the
-    /// header's digest from them. This function checks neither.
+    /// header's digest from those checksums. This function checks neither.
     pub(crate) fn from_verified_payload(
         mut memory: M,
         header: ShardHeader,
@@ -169,8 +170,8 @@ impl<M: RecordMemory> VerifiedRecord<M> {
         ShardKey::from(&self.header)
     }
 
-    /// Writes the stamp. Returns false if it does not fit, in which case the record must not be
-    /// written.
+    /// Writes the stamp into the record's memory. Returns false if it does not fit, in which case
+    /// the record must not be written to disk.
     pub(super) fn write_stamp(&mut self, stamp: RecordStamp) -> bool {
         stamp.write(crc64, &mut self.memory)
     }

@@ -4,8 +4,8 @@
 //! supersedes an earlier one. A tombstone removes only the copy that it identifies.
 //!
 //! Records are applied in write order. Invariant: reapplying a record is harmless as long as all
-//! later records are reapplied too. Replay may therefore start anywhere before the first unindexed
-//! record.
+//! later records are reapplied too. Replay may therefore start anywhere before the first record
+//! that the index lacks.
 
 use super::index::{Index, IndexRow};
 use super::record::ShardKey;
@@ -19,11 +19,11 @@ pub(super) struct RedoChanges {
     /// The row to add for the record's shard. `None` if the index already has this copy or a later
     /// one.
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
-    /// The older copy that the record supersedes.
+    /// The row of the older copy that the record supersedes.
     replaced_row: Option<IndexRow>,
     /// The shard's existing index row, if it points to this record or a later copy.
     pub(super) already_indexed_row: Option<(ShardKey, IndexRow)>,
-    /// The copies that the record's tombstones delete.
+    /// The rows of the copies that the record's tombstones delete.
     tombstoned_rows: BTreeMap<ShardKey, IndexRow>,
     /// For each tombstone in the record, the generation id of the segment that holds the deleted
     /// copy.

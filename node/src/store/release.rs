@@ -1,11 +1,11 @@
 //! Returns the space of free segments to the file system, by truncating them to their headers.
 //!
-//! A truncated file keeps its header, and with it the generation id that identifies the current use
-//! of the file. Recovery therefore sees an empty segment. Tombstones that refer to that id are
-//! still kept.
+//! The header holds the segment's generation id, which changes only when the file is recycled for
+//! new records. Recovery therefore sees a truncated file as an empty segment with the same id.
+//! Tombstones that refer to that id are still kept.
 //!
-//! Invariant: only recyclable segments are truncated, so a crash before or after the truncation
-//! loses nothing that is needed.
+//! Invariant: only segments that could be recycled are truncated, so a crash before or after the
+//! truncation loses nothing that is needed.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
 use super::segment::{FIRST_RECORD_OFFSET, segment_file_name};
@@ -16,16 +16,16 @@ use std::io;
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
-/// How long a segment stays free before it is truncated. The delay lets a steady write load reuse
-/// the segment. It also lets reads finish that looked up a record just before it was deleted or
-/// moved.
+/// How long a segment stays free before it is truncated. The delay gives a steady write load time
+/// to reuse the segment. It also protects a read in progress, which may have looked up a record
+/// just before the record was deleted or moved.
 pub(super) const TRUNCATE_DELAY: Duration = Duration::from_secs(15);
-/// Some free segments are left untruncated as a reserve for new writes. The reserve has one segment
-/// for every this many segments of live data, up to `RETAINED_SEGMENTS_MAX`.
+/// Some free segments are retained at full size for new writes. One segment is retained for every
+/// this many segments of live data, up to `RETAINED_SEGMENTS_MAX`.
 const LIVE_SEGMENTS_PER_RETAINED_SEGMENT: u64 = 16;
 const RETAINED_SEGMENTS_MAX: u64 = 4;
-/// Time limit for one pass over the free segments. The pass runs on the maintenance thread, and the
-/// appender may be waiting for that thread.
+/// Time limit for one pass over the free segments. The pass runs on the maintenance thread, and
+/// writes may be waiting for that thread.
 const PASS_DURATION_MAX: Duration = Duration::from_millis(50);
 
 /// Maps the generation id of each free, untruncated segment to the time when it was first seen
@@ -34,8 +34,9 @@ const PASS_DURATION_MAX: Duration = Duration::from_millis(50);
 pub(super) struct SegmentTruncator(HashMap<u64, Instant>);
 
 impl SegmentTruncator {
-    /// Truncates the segments that have been free for `TRUNCATE_DELAY`, except for a small reserve.
-    /// Must run on the maintenance thread, the only one that recycles segments.
+    /// Truncates the segments that have been free for `TRUNCATE_DELAY`, except for a few that are
+    /// retained for new writes. Must run on the maintenance thread, the only one that recycles
+    /// segments.
     pub(super) fn truncate_free_segments<D: Disk>(
         &mut self,
         shared: &SharedDiskState<D>,

@@ -1,10 +1,10 @@
 //! Log replay: adds the records written after the last checkpoint to the shard index.
 //!
-//! The log is a sequence of segments, sorted by the `order` counter in their headers. Segment files
-//! are reused. Each use is a *generation*, and gets a new `order`.
+//! A disk's log is a sequence of segment files, which are reused. Each use of a file is a
+//! *generation*. Its header holds an `order`, which is the generation's position in the log.
 //!
-//! The *gap* is the part of the log that an unfinished index rebuild has not indexed yet. The
-//! *backfill* is the background scan that indexes the gap.
+//! An unfinished index rebuild leaves part of the log unindexed. That part is the *gap*. The
+//! *backfill* is the background scan that indexes it.
 
 use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
@@ -55,8 +55,9 @@ fn rewrite_range<E: IoEngine>(
     Ok(engine.flush(file)?)
 }
 
-/// Returns whether the checkpoint covers a segment but lacks its summary. A summary holds the
-/// segment's live record and byte counts, so the shards in such a segment would go uncounted.
+/// Returns whether a segment at or before `checkpoint_position` has no summary in the checkpoint. A
+/// summary holds the segment's live record and byte counts. Without one, the segment's shards would
+/// go uncounted.
 ///
 /// Empty segments are ignored. They are left behind if the disk fills up while a segment is being
 /// created.
@@ -100,7 +101,8 @@ pub(super) struct LogReplay<'a, D: Disk> {
 }
 
 impl<'a, D: Disk> LogReplay<'a, D> {
-    /// Prepares a replay from the index's checkpoint.
+    /// Prepares a replay from the index's checkpoint. If the checkpoint does not match the
+    /// segments, recreates the index so that the whole log is replayed.
     pub(super) fn new(
         disk: &'a D,
         mut index: Index,
@@ -152,9 +154,10 @@ impl<'a, D: Disk> LogReplay<'a, D> {
             (segments_without_summary, headers_below_order.is_some());
         let gap = checkpoint_marker.and_then(|marker| marker.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // Skip the `order` values that the checkpoint already covers. On a full disk, some of them
-        // may have been assigned to generations that were never created. If a new generation used
-        // one, the next startup would wrongly assume that the checkpoint knows its header.
+        // Skip the `order` values that the checkpoint already covers. On a full disk, some of those
+        // values may belong to generations that were never created. If a new generation used such a
+        // value, the next startup would wrongly assume that the checkpoint holds that generation's
+        // header.
         state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
         Ok(Self {
             disk,
@@ -167,10 +170,11 @@ impl<'a, D: Disk> LogReplay<'a, D> {
         })
     }
 
-    /// Replays the checkpoint's gap and everything after the checkpoint, in write order.
+    /// Replays the gap recorded in the checkpoint and everything after the checkpoint, in write
+    /// order. Returns the end of the log.
     ///
-    /// If that is more than `foreground_segments_max` segments, most of the work is left to the
-    /// background backfill:
+    /// If that covers more than `foreground_segments_max` segments, most of the work is left to the
+    /// backfill:
     ///
     /// - If the checkpoint has no gap, this method only finds the end of the log.
     /// - If it has a gap, this method skips the gap and replays the records after the checkpoint.
@@ -214,10 +218,10 @@ impl<'a, D: Disk> LogReplay<'a, D> {
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
         headers.truncate(last_written_header_index + 1);
-        // If the segment that was active at the checkpoint is lost, and nothing was written since,
-        // let the log end with the previous segment. Without an end, the next checkpoint's position
-        // would precede all segments. The following startup would then treat them as empty and
-        // overwrite them.
+        // The segment that was active at the checkpoint may have been lost. If nothing was written
+        // since, fall back to the previous segment as the end of the log. Without a log end, the
+        // next checkpoint's position would precede all segments. The following startup would then
+        // treat them as empty and overwrite them.
         let fallback_end_header = headers
             .last()
             .copied()
@@ -265,8 +269,9 @@ impl<'a, D: Disk> LogReplay<'a, D> {
             .or(log_end))
     }
 
-    /// Marks everything from the checkpoint to the end of the log as the gap, for the background
-    /// backfill to scan. Scans only `newest_header`, to find where the log ends.
+    /// Marks everything from the checkpoint to the end of the log as the gap, which the backfill
+    /// will scan. This method scans only the segment of `newest_header`, to find where the log
+    /// ends.
     fn defer_to_backfill(
         &mut self,
         newest_header: Option<&SegmentHeader>,
@@ -308,7 +313,8 @@ impl<'a, D: Disk> LogReplay<'a, D> {
         Ok(scanner.next_record().is_some())
     }
 
-    /// Flushes and replays one segment. Returns the offset for the next record.
+    /// Flushes and replays one segment, and returns the offset at which the next record can be
+    /// appended. `may_be_torn` is set for the last segment written.
     fn replay_segment(
         &mut self,
         header: &SegmentHeader,
@@ -392,8 +398,9 @@ impl<'a, D: Disk> LogReplay<'a, D> {
                 "erasing a partly written or corrupt shard record found during recovery"
             );
             self.torn_record_offsets.push(offset);
-            // Bit rot in an acknowledged record looks like a torn write, so mark the shard as
-            // damaged. Repair rebuilds it if a stripe still refers to it.
+            // The record may instead be an acknowledged one with bit rot, which looks the same as a
+            // torn write. Mark the shard as damaged, so that repair rebuilds it if a stripe still
+            // refers to it.
             if self.index.get(key)?.is_none() {
                 self.index.mark_damaged(*key);
             }

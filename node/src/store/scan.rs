@@ -1,17 +1,17 @@
 //! Scans a segment for records, from its start or from a checkpoint position.
 //!
 //! Each record starts with a *stamp*, which holds the record's offset, length and sequence number.
-//! It also holds the segment's generation id, which changes whenever the segment file is reused. A
-//! record is valid if:
+//! The stamp also holds the segment's generation id, which changes whenever the segment file is
+//! reused. A record is valid if:
 //!
 //! - its stamp matches the segment's generation id and the record's offset,
 //! - its sequence number is higher than those of the preceding records,
 //! - its header agrees with the stamp, and
 //! - its table of block checksums matches the shard's digest.
 //!
-//! In the last segment written, payloads are verified too, because a crash may have left the last
-//! group commit partly written (torn). Torn records must be erased. A later index rebuild does not
-//! verify the payloads in older segments, so it would accept them.
+//! In the last segment written, payloads are verified too, because a crash may have left records
+//! partly written (torn). Recovery must erase torn records. Otherwise a later index rebuild would
+//! accept them, since it does not verify the payloads in older segments.
 //!
 //! An unreadable record may be intact, so it is not treated as torn.
 //!
@@ -27,7 +27,7 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, IoEngine, read_one_range};
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{RECORD_BYTES_MAX, RecordStamp, ShardHeader, payload_offset_bytes};
 
-/// Read size when only headers are needed.
+/// Size of the read-ahead window when only record headers are needed.
 const HEADER_WINDOW_BYTES: u32 = 64 << 10;
 const BLOCK_BYTES_U32: u32 = BLOCK_BYTES as u32;
 
@@ -46,7 +46,7 @@ pub(super) struct ScannedRecord {
 pub(super) enum RecordContent {
     Shard(ShardHeader),
     Tombstones(Vec<Tombstone>),
-    /// A shard record whose payload does not match its header.
+    /// A shard record whose payload does not match its checksums.
     Torn(ShardKey),
 }
 
@@ -61,7 +61,7 @@ pub(super) struct SegmentScanner<'a, E: IoEngine> {
     /// Whether a block after the last record found is unreadable. That block may hold another
     /// record.
     is_tail_unreadable: bool,
-    /// Whether any block at which a record may start is unreadable.
+    /// Whether the scan failed to read a block that might be the start of a record.
     has_unreadable_blocks: bool,
     verify_payloads: bool,
     window_buffer: AlignedBuffer,
@@ -210,8 +210,8 @@ impl<'a, E: IoEngine> SegmentScanner<'a, E> {
         )
     }
 
-    /// Returns a range of the segment, or `None` if it is unreadable. Reads ahead, and keeps the
-    /// result (the window) in `window_buffer` for later calls.
+    /// Returns a range of the segment, or `None` if it is unreadable. Reads ahead into
+    /// `window_buffer`, which then serves later calls.
     fn read_range(&mut self, offset: u32, length: u32) -> Option<&[u8]> {
         let is_in_window =
             offset >= self.window_start && offset + length <= self.window_start + self.window_bytes;

@@ -32,7 +32,7 @@ const FILE_PREFIX: &str = "segment-";
 pub struct SegmentHeader {
     /// Random id of this generation, that is, of this use of the segment file.
     pub generation_id: u64,
-    /// Sorts the generations in the disk's log. It comes from a per-disk counter that is
+    /// This generation's position in the disk's log. It comes from a per-disk counter that is
     /// incremented whenever a segment is created or recycled.
     pub order: u64,
     /// Lower bound for the sequence numbers of this generation's records.
@@ -108,8 +108,8 @@ impl SegmentHeader {
         (magic == MAGIC && version == FORMAT_VERSION).then_some(header)
     }
 
-    /// Writes and flushes the two copies in turn, so that a crash leaves at least one intact copy,
-    /// of either the old or the new header.
+    /// Writes and flushes the header's two copies in turn. A crash therefore leaves at least one
+    /// copy intact, with either the old or the new header.
     pub(super) fn write<E: IoEngine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
@@ -124,8 +124,9 @@ impl SegmentHeader {
 
     /// Reads the files' headers concurrently, and returns the newer valid copy for each file.
     ///
-    /// If a file has no valid copy, its result is `Ok(None)`. But if one of its copies was
-    /// unreadable, the result is the read error, because that copy may be intact.
+    /// If both copies were read and neither is valid, the file's result is `Ok(None)`. If no valid
+    /// copy was found but a read failed, the result is that error, because the unread copy may be
+    /// intact.
     pub(super) fn read_from_files<E: IoEngine>(
         engine: &mut E,
         files: &[E::File],

@@ -1,5 +1,5 @@
-//! State shared by a disk's threads. Every disk failure is handled by poisoning the disk, which
-//! takes it out of service.
+//! State shared by a disk's threads. Any disk failure *poisons* the disk, which takes it out of
+//! service.
 //!
 //! Invariant: until it is reopened, a poisoned disk acknowledges nothing, writes nothing and
 //! reports no stored shard as intact.
@@ -127,7 +127,8 @@ impl<D: Disk> SharedDiskState<D> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
-        // While the index is closed or being rebuilt, its size on disk is less than it will need.
+        // While the index is closed or being rebuilt, it takes less disk space than it will once
+        // complete.
         let is_index_incomplete =
             index_bytes == 0 || self.index.is_broken() || self.index.is_incomplete();
         let mut state = self.space.lock();
@@ -140,8 +141,8 @@ impl<D: Disk> SharedDiskState<D> {
         let last_complete_index_bytes = state.complete_index_bytes;
         let expected_index_bytes = last_complete_index_bytes
             .unwrap_or_else(|| index_bytes + state.estimate_missing_index_bytes(segment_bytes));
-        // The index grows with the data, and temporarily needs twice its size while it merges
-        // files.
+        // Reserve the index's size once more. The index grows with the data, and temporarily needs
+        // twice its size while it merges its files.
         let mut reserved_bytes = segment_bytes + index_bytes.max(expected_index_bytes);
         for open_segment in [&state.active_head, &state.next_head].into_iter().flatten() {
             reserved_bytes += u64::from(open_segment.limit_offset)
@@ -153,15 +154,16 @@ impl<D: Disk> SharedDiskState<D> {
     }
 
     /// Recomputes how many more segment files fit on the disk, then raises the free segment count
-    /// to match. Free segments include both recyclable ones and those that can still be created.
+    /// accordingly. That count includes both recyclable segments and those that can still be
+    /// created.
     pub(super) fn update_free_segment_count(&self) -> io::Result<()> {
         self.update_creatable_segment_count()?;
         self.space.lock().raise_free_segment_count(&self.space);
         Ok(())
     }
 
-    /// Returns whether there is space for an index write. Call this before writing, because fjall
-    /// (the index's key-value store) does not recover from a failed write.
+    /// Returns whether there is space for an index write. Call this before writing, because the
+    /// index's storage engine, fjall, does not recover from a failed write.
     pub(super) fn has_space_for_index(&self) -> bool {
         let needed_bytes = u64::from(self.space.segment_bytes) / 4;
         self.disk
@@ -186,7 +188,7 @@ impl<D: Disk> SharedDiskState<D> {
         ShardError::Overloaded
     }
 
-    /// Marks the index as damaged, which stops reads from it. The maintenance thread then replaces
+    /// Marks the index as broken, which stops reads from it. The maintenance thread then replaces
     /// the index.
     pub(super) fn mark_index_broken(&self, error: &fjall::Error) {
         if self.index.mark_broken() {
@@ -205,8 +207,8 @@ impl<D: Disk> SharedDiskState<D> {
     /// Returns the shard's location on this disk.
     ///
     /// Returns `NotFound` if the index has no row for the shard, or if the row's segment has since
-    /// been recycled. While the index is being rebuilt, the shard may exist anyway, so the error is
-    /// the retryable `Overloaded` instead.
+    /// been recycled. While the index is being rebuilt, a missing row does not prove that the shard
+    /// is absent. The error is then `Overloaded`, which is retryable.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let rebuild_generation = self.index.rebuild_generation();
         match self.locate_ignoring_rebuild(key) {
@@ -247,8 +249,8 @@ impl<D: Disk> SharedDiskState<D> {
         }
     }
 
-    /// Returns true if the segment still has this `generation_id`, so that its records have not
-    /// been overwritten. The id changes when the file is recycled.
+    /// Returns whether the segment still has this `generation_id`, which means that its records
+    /// have not been overwritten. The id changes when the file is recycled.
     pub(super) fn is_current_generation(&self, segment_number: u32, generation_id: u64) -> bool {
         self.space
             .lock()
@@ -295,8 +297,8 @@ pub(super) fn spawn_storage_thread(
     let (disk_id, span) = (health.disk_id, disk_span(health.disk_id, &health.dir));
     let guarded_main = move || {
         let _span = span.entered();
-        // Unwinding is safe: it releases the locks that guard the shared state, and the disk is
-        // taken out of service.
+        // `AssertUnwindSafe` is justified. Unwinding releases the locks on the shared state, and
+        // the disk is then taken out of service.
         if let Err(panic_payload) = catch_unwind(AssertUnwindSafe(thread_main)) {
             let static_message = panic_payload.downcast_ref::<&str>().copied();
             on_panic(

@@ -36,8 +36,8 @@ pub struct Superblock {
     pub disk_id: DiskId,
     /// The node on which the disk was created.
     pub node: NodeId,
-    /// A random id that is chosen when the disk is created and never changes. The disk's segments
-    /// and index carry the same value.
+    /// A random id that is chosen when the disk is created and never changes. The disk's segment
+    /// headers and shard index record the same id, which ties them to this disk.
     pub disk_generation: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
@@ -47,7 +47,7 @@ pub struct Superblock {
 pub(super) struct OpenSuperblock<F> {
     pub(super) superblock: Superblock,
     pub(super) file_identity: FileIdentity,
-    /// Holds the lock, and keeps the inode number from being reused.
+    /// Kept open to hold the file lock, and to keep the inode number from being reused.
     _file: F,
 }
 

@@ -1,5 +1,5 @@
-//! Measures the latency of disk operations, and the age of those still in progress. The age reveals
-//! a hung disk, which completes nothing and so reports no latencies.
+//! Measures the latency of disk operations, and the age of those still in progress. The age is
+//! needed to detect a hung disk, which completes no operations and so records no latencies.
 
 use std::io;
 use std::sync::LazyLock;
@@ -9,7 +9,8 @@ use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
 static CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Maximum number of concurrent operations of one kind, which is the number of reader threads.
+/// Maximum number of concurrent operations of one kind. It equals a disk's number of reader
+/// threads.
 const CONCURRENT_OPS_MAX: usize = 2;
 
 /// Times one kind of operation. Up to [`CONCURRENT_OPS_MAX`] operations may run at once.
@@ -17,7 +18,7 @@ const CONCURRENT_OPS_MAX: usize = 2;
 pub(super) struct OpTimer {
     latency_histogram: Histogram,
     /// Start times of the operations in progress, from [`now_ms`]. Each operation claims one
-    /// element, and 0 marks an unused element.
+    /// element. An unused element holds 0, which [`now_ms`] never returns.
     start_times_ms: [AtomicU64; CONCURRENT_OPS_MAX],
 }
 
@@ -113,7 +114,7 @@ mod tests {
         assert_eq!(timers.oldest_operation_age_ms(), 0);
         let oldest_age_ms = timers.flushes.measure(|| {
             std::thread::sleep(Duration::from_millis(20));
-            // Another operation finishing does not hide the one in progress.
+            // A second operation that finishes must not hide the one that is still in progress.
             timers.flushes.measure(|| {});
             timers.oldest_operation_age_ms()
         });

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_types::shard_service::{ShardError, Topology};
 
-/// The part of the shared state that [`DiskStore`](super::DiskStore) uses, independent of the disk
-/// type.
+/// The operations on `SharedDiskState` that [`DiskStore`](super::DiskStore) needs. They let the
+/// store avoid being generic over the disk type.
 pub(super) trait ErasedDiskState: ShardInventory {
     fn health(&self) -> &DiskHealth;
     fn live_totals(&self) -> (u64, u64);

@@ -30,8 +30,8 @@ pub fn retry_while_overloaded<T>(
     }
 }
 
-/// Like `retry_while_overloaded`, but also waits until no index rebuild is running. This matters
-/// because reads of deleted shards may still succeed during a rebuild.
+/// Like `retry_while_overloaded`, but also retries until `operation` runs with no index rebuild in
+/// progress. During a rebuild, reads of deleted shards may still succeed.
 pub fn retry_until_rebuilt<T>(
     disk_store: &TestStore,
     mut operation: impl FnMut() -> Result<T, ShardError>,
@@ -52,8 +52,8 @@ pub fn retry_until_rebuilt<T>(
     })
 }
 
-/// Flushes the memtables of fjall (the index's LSM store) to its table files, as would happen under
-/// load. Fails if the index is already damaged.
+/// Flushes the index's memtables to table files, as would happen under load. The index is stored in
+/// fjall, an LSM tree. Fails if the index is already damaged.
 pub fn flush_memtables(index_dir: &Path, keyspace_names: &[&str]) -> Result<(), fjall::Error> {
     let database = Database::builder(index_dir).open()?;
     for name in keyspace_names {

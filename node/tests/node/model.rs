@@ -34,7 +34,8 @@ enum ModelStep {
     Reopen {
         keep_index: bool,
     },
-    /// Inverts 16 bytes of an index file, while the disk is closed or open.
+    /// Inverts 16 bytes of an index file. The disk is open during the corruption if `is_disk_open`
+    /// is set.
     CorruptIndex {
         file_choice: usize,
         offset: u64,
@@ -52,7 +53,7 @@ enum ModelStep {
 enum ExpectedShardState {
     Present,
     Absent,
-    /// Not acknowledged before the power cut.
+    /// The shard's write was not acknowledged before the power cut, so it may be present or absent.
     Unknown,
 }
 

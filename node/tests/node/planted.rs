@@ -1,6 +1,6 @@
-//! Checks that the simulated power cut exposes two planted (deliberately injected) bugs:
-//! acknowledging before fsync, and not syncing the directory. With either bug, the power cut must
-//! lose acknowledged shards. Without a bug, it must lose none.
+//! Checks that the simulated power cut exposes two deliberately injected (planted) bugs. One
+//! acknowledges writes before fsync, and the other does not sync the directory. With either bug,
+//! the power cut must lose acknowledged shards. Without a bug, it must lose none.
 
 use crate::support::{
     DiskFixture, create_disk_store, fetch_and_check, open_disk_store, run_in_subprocess, store,
@@ -12,7 +12,8 @@ const SHARD_BYTES: usize = 100_032;
 const SHARD_COUNT: u64 = 8;
 const LOST_COUNT_PREFIX: &str = "acknowledged shards lost: ";
 
-/// The planted bug is process-wide, so each case runs in its own subprocess.
+/// One case of `power_cut_loses_shards_only_with_early_ack_bugs`. A planted bug affects the whole
+/// process, so each case runs in its own subprocess.
 #[test]
 #[ignore = "run as a subprocess by power_cut_loses_shards_only_with_early_ack_bugs"]
 fn power_cut_subprocess() {

@@ -290,8 +290,8 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// Waits until the disk has had no write or flush for `idle_period`. If the period is short, a
-/// descheduled storage thread can be mistaken for an idle one.
+/// Waits until the disk has had no write or flush for `idle_period`. With a short period, this may
+/// return too early, while a storage thread is merely descheduled.
 pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
     let mut io_counts = disk.write_and_flush_counts();
     loop {

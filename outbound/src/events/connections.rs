@@ -32,8 +32,8 @@ pub(super) trait BrokerProtocol: Sync {
 
     /// Sends a message and waits for its acknowledgement.
     ///
-    /// The outer `Result` is an error if the connection is broken. The inner one is an error if the
-    /// broker responded with an error.
+    /// Returns `Err` if the connection is broken, and `Ok(Err(_))` if the broker responded with an
+    /// error.
     fn publish(
         &self,
         connection: &mut Self::Connection,

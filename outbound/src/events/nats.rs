@@ -31,7 +31,7 @@ const DEFAULT_PORT: u16 = 4222;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct NatsPublisher {
-    /// Separated by commas.
+    /// The configured server URLs, separated by commas.
     server_urls: String,
     subject: String,
     uses_jetstream: bool,
@@ -87,8 +87,8 @@ enum ServerResponse {
         headers: Vec<u8>,
         payload: Vec<u8>,
     },
-    /// A permissions violation. The server keeps the connection open after this error, unlike after
-    /// any other.
+    /// A permissions violation. This is the only error after which the server keeps the connection
+    /// open.
     PermissionDenied(String),
 }
 
@@ -300,7 +300,8 @@ impl NatsConnection {
         }
     }
 
-    /// Reads the next response. Replies to any `PING` from the server that precedes it.
+    /// Reads the next response. If the server sends a `PING` first, replies to it and keeps
+    /// reading.
     async fn read_response(&mut self) -> io::Result<ServerResponse> {
         loop {
             let line = read_line(&mut self.stream).await?;

@@ -5,8 +5,8 @@
 use hyper::Uri;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The IPv6 address of EC2's instance metadata service. The service's IPv4 address needs no
-/// constant, because it is link-local.
+/// The IPv6 address of EC2's instance metadata service. Its IPv4 address is link-local, so the
+/// link-local check already covers that one.
 const EC2_METADATA_IPV6_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 const HOST_RELATIVE_NAMES: [&str; 4] = [
     "localhost",

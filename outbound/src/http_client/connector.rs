@@ -1,6 +1,6 @@
-//! Opens the TCP stream for a URL: directly, to a forwarding proxy, or through a `CONNECT` tunnel.
-//! TLS is layered on top of this stream, so the server's certificate is verified end to end even
-//! through a proxy.
+//! Opens the TCP stream for a URL. The stream goes directly to the server, to a proxy that forwards
+//! requests, or through a proxy's `CONNECT` tunnel. TLS is layered on top of this stream, so the
+//! server's certificate is verified end to end even through a proxy.
 
 use super::address::{is_host_relative, is_host_relative_url};
 use hyper::Uri;
@@ -65,9 +65,9 @@ impl ProxyAwareConnector {
         })
     }
 
-    /// Whether a proxied request needs a `CONNECT` tunnel. It does for HTTPS, and whenever
-    /// `pinned_addresses` is set. Other requests are handed to the proxy to forward, because
-    /// proxies usually allow tunnels only to port 443.
+    /// Whether a proxied request needs a `CONNECT` tunnel. A tunnel is needed for HTTPS, and
+    /// whenever `pinned_addresses` is set. The proxy forwards all other requests, because proxies
+    /// usually allow tunnels only to port 443.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
         self.pinned_addresses.is_some() || uri.scheme_str() == Some("https")
     }

@@ -22,7 +22,8 @@ fn client_with_env(options: HttpClientOptions<'_>, env_vars: &[(&str, &str)]) ->
     HttpClient::with_proxy_matcher(options, Arc::new(build_proxy_matcher(read_env))).unwrap()
 }
 
-/// Binds a listener for a mock proxy. Returns the listener and its URL, which includes a password.
+/// Binds a listener for a mock proxy or server. Returns the listener and its URL, which includes a
+/// password.
 async fn bind_mock_proxy() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://user:secret@{}", listener.local_addr().unwrap());

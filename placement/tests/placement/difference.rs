@@ -1,5 +1,5 @@
-//! Property tests: applying the delta between random cluster maps reproduces the later map byte for
-//! byte.
+//! Property tests: applying the delta between two random cluster maps to the old map reproduces the
+//! new map byte for byte.
 
 use proptest::prelude::*;
 use std::collections::BTreeMap;

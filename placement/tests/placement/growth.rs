@@ -1,4 +1,4 @@
-//! Tests that the balancer's stepwise moves handle growth, shrinking and reweighting. A *slot*
+//! Tests that gradual rebalancing handles added nodes, removed nodes and weight changes. A *slot*
 //! assigns one shard index of a placement group to a disk. The expected slot counts are computed
 //! independently of the placement code.
 
@@ -61,7 +61,7 @@ fn slots_per_disk(map: &ClusterMap) -> BTreeMap<DiskId, usize> {
     slot_counts
 }
 
-/// Applies batches of moves until none remain, and marks each batch as repaired before starting the
+/// Applies batches of moves until none remain, and marks each batch as complete before starting the
 /// next. Returns the number of moved slots and the number of batches.
 fn rebalance_in_batches(
     map: &mut ClusterMap,

@@ -14,8 +14,8 @@ use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, Shape, Shard
 
 const SHARDS_PER_STRIPE: usize = 14;
 
-/// Returns a cluster with the given number of disks per node. Node *i* is in rack *i* mod
-/// `rack_count`, and all weights are 1000.
+/// Returns a cluster in which node *i* has `disk_counts[i]` disks, and is in rack *i* mod
+/// `rack_count`. All weights are 1000.
 fn build_cluster(disk_counts: &[u32], rack_count: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
@@ -52,7 +52,8 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: &str, disk_count: u32) {
     }
 }
 
-/// Returns how many of `disks` are in each failure domain, in descending order.
+/// Given the disk of each shard, returns the number of shards in each failure domain, in descending
+/// order.
 fn shards_per_domain<D: Ord>(
     disks: impl IntoIterator<Item = DiskId>,
     domain_of_disk: impl Fn(DiskId) -> D,
@@ -92,8 +93,8 @@ fn slots_per_disk(map: &ClusterMap, groups: &[PlacementGroup]) -> BTreeMap<DiskI
     slot_counts
 }
 
-/// Returns the largest relative difference between a disk's slot count and the count that its
-/// weight entitles it to.
+/// Returns the largest relative difference between a disk's slot count and its fair share by
+/// weight.
 fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
     let is_eligible =
         |disk: &Disk| disk.state == DiskState::Up && map.nodes[&disk.node].state != NodeState::Out;
@@ -441,7 +442,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     for node_id in 1..20 {
         add_node(&mut map, node_id, &format!("rack{node_id}"), 14);
         groups = rebalance_and_check(&groups, &map, &format!("{} nodes", node_id + 1)).0;
-        // Simulate that repair has finished, which clears each slot's list of previous disks.
+        // Simulate the end of all moves, which clears each slot's list of previous disks.
         groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)
@@ -564,8 +565,9 @@ fn placement_digest(groups: &[PlacementGroup]) -> u64 {
     })
 }
 
-/// Metadata replicas that run different releases must get identical results from `plan`, `reassign_lost_slots`
-/// and `rebalance`. The expected digests are those of the first release.
+/// Metadata replicas that run different releases must get identical results from `plan`,
+/// `reassign_lost_slots` and `rebalance`. The expected digests were computed with the first
+/// release.
 #[test]
 fn plan_matches_first_release() {
     let clusters = [
@@ -700,9 +702,9 @@ fn shard_indexes(numbers: &[usize]) -> Vec<ShardIndex> {
         .collect()
 }
 
-/// Chooses substitute disks for the `absent_shards` of a placement group. Those shards' own disks
-/// are used only as a last resort. A disk in `avoided_disks` is never chosen, and counts as one
-/// more shard on its node.
+/// Chooses substitute disks for the `absent_shards` of a placement group. The disks that the group
+/// assigns to those shards are chosen only as a last resort. A disk in `avoided_disks` is never
+/// chosen, and counts as one more shard on its node.
 fn substitutes_for_group(
     map: &ClusterMap,
     group_id: PlacementGroupId,

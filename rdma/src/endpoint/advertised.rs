@@ -14,7 +14,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// Identifies one boot of a host's Linux kernel. Processes with the same id can share memory.
+/// Identifies a host until its next reboot. Processes with the same id can share memory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct HostId(u64);
 

@@ -2,8 +2,8 @@
 //! have a new address.
 //!
 //! The system resolver may take many seconds and cannot be interrupted, so concurrent callers share
-//! one lookup per name. If a lookup fails or is slow, the last known addresses are used. A stale
-//! address is safe, because the peer must authenticate anyway.
+//! one lookup per name. If a lookup fails or is slow, the cached addresses from the last successful
+//! lookup are used. A stale address is safe, because the peer must authenticate anyway.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long to wait for a lookup before using the last known addresses.
+/// How long to wait for a lookup before using the cached addresses.
 const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of host names in the address cache.
 const CACHE_ENTRIES_MAX: usize = 4096;
@@ -35,8 +35,8 @@ enum LookupError {
     Cancelled,
 }
 
-/// The most recent lookup of a name, which may still be running, and the name's last known
-/// addresses.
+/// The most recent lookup of a name, which may still be running, and the addresses from the last
+/// successful one.
 struct CacheEntry {
     lookup_rx: watch::Receiver<Option<LookupResult>>,
     cached_addresses: Vec<IpAddr>,
@@ -205,7 +205,7 @@ async fn system_lookup(name: String) -> LookupResult {
 }
 
 /// Joins the running lookup of `name`, or starts one. Returns a receiver for the lookup's result,
-/// and the name's last known addresses.
+/// and the name's cached addresses.
 fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
     resolver: impl FnOnce(String) -> F,

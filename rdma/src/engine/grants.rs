@@ -5,11 +5,12 @@
 //! *Sealing* a grant means revoking it in order to read what the peer wrote. It is unrelated to
 //! encryption.
 //!
-//! On `shm` and `tcp` connections, code in this process (the *engine*) executes the peer's READs
-//! and WRITEs, and checks them against this table. During an incoming WRITE, the engine takes the
-//! buffer out of the grant's table entry, and puts it back afterwards. A buffer therefore always
-//! has exactly one holder: the table, the engine or the grant's owner. If a caller revokes the
-//! grant during the WRITE, the memory is not handed back or reused until the engine is done.
+//! On `shm` and `tcp` connections, the peer's READs and WRITEs are executed in software, by the
+//! *engine* in this process. The engine checks them against this table. During an incoming WRITE,
+//! the engine takes the buffer out of the grant's table entry, and puts it back afterwards. A
+//! buffer therefore always has exactly one holder: the table, the engine or the grant's owner. If a
+//! caller revokes the grant during the WRITE, the memory is not handed back or reused until the
+//! engine is done.
 //!
 //! On `verbs` connections, the RDMA device checks the accesses, and the engine never takes the
 //! memory out of its entry. The entry also has a revocation handle, which invalidates the key on
@@ -40,9 +41,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Base of the addresses that peers use for registered memory. An address is this base plus the
-/// memory's offset in the registered memory pool. The base is nonzero, so that a zeroed address
-/// field is invalid.
+/// Peers address local memory as this base plus the memory's offset in the registered memory pool.
+/// The base is nonzero, so that a zeroed address field is invalid.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
@@ -53,8 +53,8 @@ const ENCRYPTED_WRITES_MAX: usize = 4096;
 #[derive(Default)]
 pub(crate) struct GrantTable {
     state: Mutex<GrantTableState>,
-    /// Notified when a grant is revoked while an incoming WRITE is using it, and when the table is
-    /// closed.
+    /// Tells an incoming WRITE to check whether it may continue. Notified when a grant is revoked
+    /// during a WRITE, and when the table is closed.
     pub(crate) revoked_during_write: Notify,
 }
 
@@ -85,8 +85,8 @@ impl GrantEntry {
     ///
     /// Returns `Ok` with the memory if it is available now. Returns `Err` with a receiver if the
     /// RDMA device must invalidate the key first. After the invalidation, the receiver gets the
-    /// buffer if `is_sealing` is set and the grant is writable. In all other cases, the channel
-    /// closes without a value.
+    /// buffer if this is a write grant that is being sealed. Otherwise the channel closes without a
+    /// value.
     fn reclaim_memory(
         self,
         is_sealing: bool,
@@ -132,7 +132,7 @@ enum GrantedMemory {
     Writable(Buffer),
     /// The peer may READ it.
     Readable(Frozen),
-    /// An incoming WRITE is in progress, and holds the buffer.
+    /// An incoming WRITE has taken the buffer.
     InUse(NextOwner),
     /// GPU memory, which only the RDMA device can access. The entry's revocation handle keeps that
     /// memory registered with the RDMA device.
@@ -147,8 +147,8 @@ enum NextOwner {
 }
 
 impl GrantTable {
-    /// Adds a grant. On failure, returns the memory together with the error. If the RDMA device
-    /// issued the key, the key is revoked first.
+    /// Adds a grant. On failure, returns the memory together with the error. Before that, revokes
+    /// the key if the RDMA device issued it.
     fn insert(
         self: &Arc<Self>,
         memory: GrantedMemory,
@@ -209,8 +209,8 @@ impl GrantTable {
         Err((error, memory))
     }
 
-    /// Checks an incoming WRITE of `bytes` bytes at `address`, and takes the buffer out of its
-    /// entry for the duration of the WRITE.
+    /// Checks an incoming WRITE against its grant, and takes the buffer out of the grant's entry
+    /// for the duration of the WRITE.
     pub(crate) fn begin_write(
         self: &Arc<Self>,
         key: u64,
@@ -242,8 +242,8 @@ impl GrantTable {
         }
     }
 
-    /// Checks an incoming READ of `bytes` bytes at `address`, and returns the data to send. The
-    /// data cannot change while the caller holds it.
+    /// Checks an incoming READ against its grant, and returns the data to send. The data cannot
+    /// change while the caller holds it.
     pub(crate) fn begin_read(
         &self,
         key: u64,
@@ -384,8 +384,8 @@ impl GrantTable {
         drop(released_buffer);
     }
 
-    /// A deliberate bug, which tests must detect. If the grant's buffer is part of a larger buffer
-    /// (`BufferParts`), returns that part without revoking the key.
+    /// A deliberate bug, which tests must detect. If the grant's buffer is one part of a
+    /// `BufferParts`, hands that part to the caller without revoking the key.
     #[cfg(feature = "planted-bugs")]
     fn take_part_without_revoking(&self, key: u64) -> Option<Buffer> {
         let mut state = self.state.lock();
@@ -446,7 +446,8 @@ impl GrantTableState {
     }
 }
 
-/// The granted memory while an incoming WRITE is in progress. Dropping this value ends the access.
+/// Holds the granted buffer while an incoming WRITE is in progress. Dropping this value ends the
+/// WRITE's access.
 pub(crate) struct IncomingWrite {
     table: Arc<GrantTable>,
     key: u64,
@@ -494,8 +495,8 @@ struct GrantHandle {
 }
 
 impl GrantHandle {
-    /// Takes the list of encrypted WRITEs. The caller decrypts them once the peer can no longer
-    /// modify the memory.
+    /// Takes the list of encrypted WRITEs. The caller decrypts their data once the peer can no
+    /// longer modify the memory.
     fn take_encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
         let entry = state

@@ -1,5 +1,5 @@
-//! Revokes a peer's memory access by invalidating its rkey on the RDMA device. Where the device
-//! enforces access, this must happen before the memory is reused.
+//! Revokes a peer's memory access by invalidating its rkey on the RDMA device. On `verbs`
+//! connections, this must happen before the memory is reused.
 //!
 //! Invalidation takes time, so revocation is asynchronous. A callback runs when the device confirms
 //! the invalidation.

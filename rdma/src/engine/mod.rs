@@ -1,12 +1,12 @@
-//! The transport-independent part of an RDMA connection (the engine). A provider is a transport,
-//! one of `shm`, `tcp` and `verbs`. The providers transfer the data.
+//! The engine, which is the transport-independent part of an RDMA connection. The data itself is
+//! transferred by a provider (transport): `shm`, `tcp` or `verbs`.
 //!
 //! The engine tracks the queue pair's state, and the grants that permit the peer to access local
 //! memory. It also orders operations, reports receiver-not-ready errors, and flushes operations
 //! after a failure. It thus emulates the NIC for `shm` and `tcp`, which have no RDMA device.
 //!
-//! Each operation is checked at the end whose memory it accesses. If that end revokes a grant or
-//! fails the connection, the change takes effect immediately.
+//! Each operation is checked by the end whose memory it accesses. If that end revokes a grant or
+//! fails the connection, the change therefore takes effect immediately.
 
 pub(crate) mod grants;
 pub(crate) mod guard;

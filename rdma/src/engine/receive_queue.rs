@@ -63,8 +63,7 @@ impl ReceiveQueue {
     }
 
     /// Waits until there is space for one entry, or fails once the receiver-not-ready retries are
-    /// used up. The space stays free until the caller's `push`, because the queue has a single
-    /// producer, which handles one operation at a time.
+    /// used up. The space stays free until the caller's `push`, because only one task adds entries.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {

@@ -1,8 +1,8 @@
 //! The bounded, ordered queue of posted operations that the peer has not completed. Each entry owns
 //! the memory that its operation uses.
 //!
-//! Invariant: an entry is removed only when its operation completes or `fail_all_operations` is called, never
-//! because a caller stopped waiting.
+//! Invariant: an entry is removed only when its operation completes or `fail_all_operations` is
+//! called. A caller that stops waiting does not remove its entry.
 
 use crate::config::SEND_QUEUE_OPERATIONS_MAX;
 use crate::memory::{Buffer, Frozen};
@@ -45,8 +45,8 @@ pub(crate) struct PendingOperation {
     pub(crate) sequence_number: u64,
     pub(crate) operation: Operation,
     pub(crate) completion_sender: Completer,
-    /// Used only by the `shm` transport, which writes each operation to a shared-memory ring. The
-    /// ring position just past this operation, or `None` if it has not been written yet.
+    /// The position just past this operation in the shared-memory ring of the `shm` transport.
+    /// `None` until the operation is written to that ring, and on other transports.
     pub(crate) ring_end_position: Option<u64>,
 }
 
@@ -89,8 +89,8 @@ pub(crate) struct SendQueueState {
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) last_sequence_number: u64,
     pub(crate) is_failed: bool,
-    /// The operation that `oldest_operation_age` last saw at the head of the queue. Holds its
-    /// sequence number, and the time when it was first seen there.
+    /// The sequence number that `oldest_operation_age` last saw at the head of the queue, and the
+    /// time when it first saw it there.
     head_first_seen: Option<(u64, Instant)>,
 }
 
@@ -110,7 +110,6 @@ impl Default for SendQueue {
 }
 
 impl SendQueue {
-    /// Whether the queue has space for this many operations.
     pub(crate) fn has_capacity(&self, operation_count: u32) -> bool {
         self.free_entry_permits.available_permits() >= operation_count as usize
     }
@@ -149,7 +148,7 @@ impl SendQueue {
     }
 
     /// Makes queue entries available for new operations. The caller must release one entry for each
-    /// operation that it removes from `pending`.
+    /// operation that it removes from `pending_operations`.
     pub(crate) fn release(&self, operation_count: usize) {
         if operation_count > 0 {
             self.free_entry_permits.add_permits(operation_count);
@@ -205,8 +204,8 @@ impl SendQueue {
     }
 
     /// Fails the oldest operation with `oldest_operation_error`, and all later ones with `Flushed`.
-    /// If the oldest operation is unsignaled, the next signaled operation reports that error
-    /// instead. Returns all operations with their memory.
+    /// An unsignaled operation cannot report an error, so the first signaled operation gets
+    /// `oldest_operation_error`. Returns all operations with their memory.
     pub(crate) fn fail_all_operations(
         &self,
         oldest_operation_error: OperationError,

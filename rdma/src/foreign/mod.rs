@@ -43,12 +43,13 @@ use thiserror::Error;
 pub struct ForeignConfig {
     /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
-    /// Size of the registered memory in bytes, rounded up to 4 KiB. All of it is resident.
+    /// Size of the registered memory in bytes, rounded up to a multiple of 4 KiB. All of it
+    /// occupies physical memory.
     pub pool_bytes: usize,
     /// The local IP address of the RDMA device to use. Defaults to the first usable address of the
     /// first usable device.
     pub address: Option<IpAddr>,
-    /// Timeouts; `operation_timeout` applies to each operation.
+    /// Timeouts and other settings. `operation_timeout` applies to each operation.
     pub tunables: Tunables,
 }
 
@@ -106,7 +107,7 @@ pub enum PeerAccess {
     /// The peer may WRITE to exposed memory. The queue pair has its own protection domain. This end
     /// can post receives, but not READs or WRITEs.
     WriteOnly,
-    /// The peer may READ and WRITE. For trusted peers.
+    /// The peer may READ and WRITE exposed memory. Use this only for trusted peers.
     ReadWrite,
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// A server's peers that have not authenticated yet.
+/// A registry of a server's peers that have not authenticated yet.
 pub struct UnauthenticatedPeers {
     max_peers: usize,
     state: Mutex<RegistryState>,
@@ -17,8 +17,8 @@ pub struct UnauthenticatedPeers {
 #[derive(Default)]
 struct RegistryState {
     next_activity_sequence: u64,
-    /// Each peer's eviction signal, keyed by the sequence number of the peer's last activity. The
-    /// first entry is the least recently active peer.
+    /// Used to tell each peer's task that the peer has been evicted. The key is the sequence number
+    /// of the peer's last activity, so the first entry is the least recently active peer.
     eviction_signals: BTreeMap<u64, Arc<Notify>>,
 }
 

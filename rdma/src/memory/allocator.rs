@@ -85,7 +85,7 @@ impl PageAllocator {
         start_page
     }
 
-    /// Frees pages that `allocate` returned: a whole allocation, or a part of one.
+    /// Frees allocated pages. They may be a whole allocation or a part of one.
     pub(crate) fn release(&mut self, first_page: u32, page_count: u32) {
         if page_count == 0 {
             return;

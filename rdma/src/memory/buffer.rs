@@ -1,6 +1,8 @@
-//! Buffers in a registered memory pool, or in *adopted* memory: externally owned memory that
-//! transfers use in place. A `Buffer` is writable and has one owner. A `Frozen` is a read-only view
-//! of a buffer, and can be shared.
+//! Buffers in a registered memory pool or in *adopted* memory. Adopted memory is owned by the
+//! application (externally owned), and transfers use it in place.
+//!
+//! A `Buffer` is writable and has one owner. A `Frozen` is a read-only view of a buffer, and can be
+//! shared.
 #![allow(unsafe_code)] // Only this module creates slices over registered memory.
 
 use super::host::AdoptedMemory;
@@ -9,8 +11,8 @@ use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-/// An exclusively owned, writable buffer: either page-aligned pool memory, which returns to the
-/// pool on drop, or a part of externally owned memory ([`super::HostRegion`]).
+/// An exclusively owned, writable buffer. It is either pool memory or a part of externally owned
+/// memory ([`super::HostRegion`]). Pool memory is page-aligned, and returns to the pool on drop.
 ///
 /// A new pool buffer has unspecified contents: zeroes, or an earlier owner's data.
 pub struct Buffer {
@@ -18,8 +20,8 @@ pub struct Buffer {
     bytes: usize,
 }
 
-/// An opaque guard that a caller attaches to memory. It is dropped once the memory is no longer
-/// used by a buffer or an operation, and no peer has access to it.
+/// An opaque guard that a caller attaches to memory. It is dropped once no buffer, operation or
+/// peer can access that memory.
 pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// The owner of a buffer's memory.
@@ -41,7 +43,7 @@ enum Backing {
 }
 
 impl Buffer {
-    /// Creates a buffer of length `bytes` that owns `pages`.
+    /// Creates a buffer that owns `pages`.
     pub(super) fn from_pool(pages: LeasedPages, bytes: usize) -> Self {
         Self {
             backing: Backing::Pool(pages),
@@ -49,9 +51,9 @@ impl Buffer {
         }
     }
 
-    /// Creates a buffer of length `bytes` at offset `start_offset` in externally owned memory. The caller
-    /// must ensure that this range is in bounds and not accessed elsewhere. If `is_writable` is
-    /// false, the caller must freeze the buffer immediately.
+    /// Creates a buffer over a range of adopted memory. The caller must ensure that the range is in
+    /// bounds and not accessed elsewhere. If `is_writable` is false, the caller must freeze the
+    /// buffer immediately.
     pub(super) fn from_adopted_memory(
         memory: Arc<AdoptedMemory>,
         start_offset: usize,
@@ -199,8 +201,8 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the memory is initialised. A pool is a memfd, which starts zeroed. For adopted
-        // memory, its owner guarantees this.
+        // SAFETY: the memory is initialised. A pool is a memfd, which starts zeroed. The owner of
+        // adopted memory guarantees that it is initialised.
         //
         // The memory stays mapped while `self.backing` lives, and belongs only to this buffer.
         // Nothing can modify it while the slice exists, because `&self` excludes `&mut self`, and
@@ -211,10 +213,10 @@ impl Deref for Buffer {
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer
-        // that reads concurrently through its read-only mapping may see partial updates, and must
-        // tolerate them. Read-only memory never leaves this module as a `Buffer` (see
-        // `try_unfreeze`).
+        // SAFETY: the slice is valid for the same reasons as in `deref`, and `&mut self` makes it
+        // the only reference in this process. A peer that reads concurrently through its read-only
+        // mapping may see partial updates, and must tolerate them. Read-only memory never leaves
+        // this module as a `Buffer` (see `try_unfreeze`).
         unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.bytes) }
     }
 }

@@ -11,8 +11,8 @@ pub struct AdoptedMemoryStats {
     /// Number of memory registrations with RDMA devices since the domain was opened.
     pub registrations: u64,
     /// Number of zero-copy transfers, in which an RDMA device accesses externally owned memory in
-    /// place. Each WRITE from such memory on a `verbs` connection counts as one transfer. So does
-    /// each time that a `verbs` peer is granted access to it.
+    /// place. On a `verbs` connection, this counts each RDMA WRITE from such memory, and each time
+    /// that the peer is granted access to such memory.
     pub device_transfers: u64,
     /// Total bytes of the zero-copy transfers.
     pub device_bytes: u64,

@@ -1,12 +1,12 @@
-//! GPU or other device memory that remote peers of an RDMA `Domain` can read and write. Transfers
-//! require an RDMA NIC, which accesses the memory through a DMA-BUF (the kernel's mechanism for
-//! sharing memory between drivers).
+//! Memory on a GPU or similar device that the peers of an RDMA `Domain` can read and write.
+//! Transfers require an RDMA NIC. The NIC accesses the memory through a DMA-BUF, the kernel's
+//! mechanism for sharing memory between drivers.
 //!
 //! Device memory cannot back a `Buffer`, because the CPU never accesses it. It can only be used in
 //! a *grant*, which permits a peer to access it ([`crate::Connection::grant_device_read`]).
 //!
-//! Invariant: `DeviceMemory::owner` is dropped only after the memory's last grant and NIC
-//! registration. Host memory ([`super::host`]) has the same invariant.
+//! Invariant: `DeviceMemory::owner` keeps the memory allocated until all grants and NIC
+//! registrations of that memory are gone. Host memory ([`super::host`]) has the same invariant.
 
 use super::buffer::Keepalive;
 use super::host::{AdoptedMemory, DmaBuf};
@@ -82,9 +82,9 @@ impl DeviceRegion {
         self.memory.is_writable()
     }
 
-    /// Returns another handle to the same memory, with the guard `keepalive` attached. The guard is
-    /// dropped once the new handle, its clones and their grants are gone. Grants made through other
-    /// handles do not delay that.
+    /// Returns a new handle to the same memory that also owns `keepalive`. That value is dropped
+    /// once the new handle, its clones and their grants are gone. Grants made through other handles
+    /// do not keep it alive.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),

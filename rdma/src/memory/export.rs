@@ -1,8 +1,8 @@
-//! An *export* is immutable memory that peers can read directly. It is not part of the registered
-//! memory pool. Shared-memory (`shm`) peers map it. Other peers are granted access to it, and use
-//! RDMA READs.
+//! An *export* is a block of immutable memory, outside the registered memory pool, that peers can
+//! read directly. Peers on the shared-memory (`shm`) transport map it. Other peers are granted
+//! access to it, and use RDMA READs.
 //!
-//! Invariant: each export is a memfd of its own, which is filled once and never reused. A peer that
+//! Invariant: each export has its own memfd, which is filled once and never reused. A peer that
 //! keeps its mapping therefore never sees any other data.
 #![allow(unsafe_code)] // Creates slices over the mapping.
 

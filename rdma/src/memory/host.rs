@@ -1,21 +1,21 @@
-//! Externally owned memory, such as the buffers of a training job, that the connections of an RDMA
-//! `Domain` use directly.
+//! Lets the connections of an RDMA `Domain` use externally owned memory, such as the buffers of a
+//! training job.
 //!
 //! The domain *adopts* such memory. That is, it uses the memory in place, and never copies it into
-//! its own registered pool. A [`HostRegion`](super::HostRegion) hands out the same
-//! [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does.
+//! its own registered memory pool. A [`HostRegion`](super::HostRegion) hands out the same
+//! [`Buffer`](super::Buffer) and [`Frozen`](super::Frozen) types as the pool does.
 //!
-//! As with the pool, a peer can access the memory only through a *grant*, which covers an exact
-//! range, one access right and one connection. Adopted memory can be used in grants and operations
-//! like pool memory, except on the shared-memory (`shm`) transport. An `shm` peer maps only the
-//! pool, so adopted memory cannot be granted to it for reading, or be the source of a WRITE to it.
+//! A peer can access the memory only through a *grant*, which gives one connection one kind of
+//! access to an exact byte range. Adopted memory can be used wherever pool memory can, except on
+//! the shared-memory (`shm`) transport. An `shm` peer maps only the pool, so it can neither read
+//! adopted memory nor receive a WRITE from it.
 //!
 //! Adopted memory is registered with an RDMA device once, on first use. The registration is in the
 //! pool's protection domain, and has no remote access rights.
 //!
-//! Invariant: the memory's owner (a [`HostMemory`] value) is dropped only after the last buffer,
-//! operation, grant, memory window and registration that uses the memory. A dropped future or a
-//! caller's timeout therefore never frees memory during a transfer.
+//! Invariant: the memory's owner (a [`HostMemory`] value) outlives every buffer, operation, grant,
+//! memory window and registration that uses the memory. A dropped future or a caller's timeout
+//! therefore never frees memory during a transfer.
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 use super::counters::AdoptedMemoryCounters;
@@ -29,9 +29,9 @@ use std::sync::Arc;
 #[cfg(feature = "verbs")]
 use std::time::Instant;
 
-/// Base address of adopted memory in the address space that peers see. It lies beyond any pool, and
-/// is not a real address. All adopted regions share this base, because the rkey of a grant
-/// identifies the region.
+/// Base offset of adopted memory in the address space that peers see. It is not a real address, and
+/// lies beyond the end of any pool. All adopted regions can share this base, because a grant's
+/// remote key (rkey) identifies its region.
 const ADOPTED_MEMORY_BASE: usize = 1 << 45;
 /// RDMA devices require the address that peers see to have the same offset within a page as the
 /// real address. The page may be a huge page, so the two addresses are kept equal modulo this size.
@@ -59,7 +59,7 @@ pub unsafe trait HostMemory: Send + Sync + 'static {
 #[cfg(feature = "verbs")]
 #[derive(Default)]
 pub(crate) struct DeviceRegistrations {
-    /// One type-erased registration per entry. Dropping an entry deregisters the memory.
+    /// The registrations, with their type erased. Dropping an entry deregisters the memory.
     pub(crate) entries: Vec<Arc<dyn Any + Send + Sync>>,
     /// When a registration last failed.
     pub(crate) last_failure_at: Option<Instant>,
@@ -69,7 +69,7 @@ pub(crate) struct DeviceRegistrations {
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 pub(crate) struct DmaBuf {
     pub(crate) file: OwnedFd,
-    /// Offset of the first byte in the file.
+    /// Offset of the memory's first byte in the DMA-BUF.
     pub(crate) offset: u64,
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct AdoptedMemory {
     start: NonNull<u8>,
     bytes: usize,
     is_writable: bool,
-    /// Set for device memory.
+    /// Set only for GPU or other device memory.
     dma_buf: Option<DmaBuf>,
     /// Declared last, because dropping the owner frees the memory.
     _owner: Box<dyn Any + Send + Sync>,
@@ -152,7 +152,7 @@ impl AdoptedMemory {
         self.is_writable
     }
 
-    /// Returns the DMA-BUF, for device memory.
+    /// Returns the DMA-BUF, or `None` if this is host memory.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     pub(crate) fn dma_buf(&self) -> Option<&DmaBuf> {
         self.dma_buf.as_ref()

@@ -1,5 +1,5 @@
-//! A memfd that is mapped writable once and then sealed, so that it cannot be shrunk, grown or
-//! mapped writable again.
+//! A memfd that this process maps as writable and then seals. After that, it cannot be resized, and
+//! no new mapping of it can be writable.
 //!
 //! Peers on the shared-memory (`shm`) transport map the same memfd. The seals prevent them from
 //! truncating it or writing to it.
@@ -20,7 +20,7 @@ pub(crate) const REQUIRED_SEALS: SealFlags = SealFlags::SHRINK
     .union(SealFlags::FUTURE_WRITE)
     .union(SealFlags::SEAL);
 
-/// The requested huge page size.
+/// The huge page size that this module requests from the kernel.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Shared memory that only this process can write to.
@@ -44,8 +44,8 @@ impl SealedMapping {
         Self::create_with_flags(name, bytes, MemfdFlags::empty())
     }
 
-    /// Like `create`, but requests transparent huge pages. By default the kernel does not use them
-    /// for shared memory (see `shmem_enabled` in Linux's
+    /// Like `create`, but requests transparent huge pages. By default, the kernel ignores this
+    /// request for shared memory (see `shmem_enabled` in Linux's
     /// Documentation/admin-guide/mm/transhuge.rst).
     pub(crate) fn create_with_transparent_huge_pages(name: &str, bytes: usize) -> io::Result<Self> {
         let mapping = Self::create(name, bytes)?;
@@ -57,8 +57,8 @@ impl SealedMapping {
         Ok(mapping)
     }
 
-    /// Like `create_with_transparent_huge_pages`, but places each of `partitions` (page ranges of
-    /// the mapping) on its NUMA node if possible.
+    /// Like `create_with_transparent_huge_pages`, but also sets NUMA preferences. Each of
+    /// `partitions` names a page range of the mapping and the NUMA node that should hold it.
     #[cfg(feature = "verbs")]
     pub(super) fn create_on_numa_nodes(
         name: &str,
@@ -126,7 +126,7 @@ impl SealedMapping {
         Ok(())
     }
 
-    /// Returns whether the file rejects new writable mappings.
+    /// Returns whether the memfd's seals make a new writable mapping fail.
     #[cfg(any(test, feature = "verbs"))]
     fn rejects_writable_mappings(&self) -> bool {
         let protection = ProtFlags::READ | ProtFlags::WRITE;

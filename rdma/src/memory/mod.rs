@@ -1,13 +1,13 @@
-//! Memory that is registered for RDMA. A [`Pool`] is one mapping, which is divided into buffers.
-//! The type of a buffer controls access to it. A [`Buffer`] is exclusively owned and writable, and
-//! a [`Frozen`] is shared and immutable. Externally owned memory ([`host`]) uses the same two
-//! types.
+//! Memory that is registered for RDMA. A [`Pool`] is one memory mapping, which is divided into
+//! buffers. There are two buffer types. A [`Buffer`] is exclusively owned and writable, and a
+//! [`Frozen`] is shared and immutable. Externally owned memory ([`host`]) uses the same two types.
 //!
-//! Memory returns to its pool when its last owner drops it. Posted operations count as owners. So
-//! do grants, which permit a peer to access the memory. This module knows nothing about peers.
+//! Memory returns to its pool when its last owner drops it. An RDMA operation that has been posted
+//! counts as an owner. So does a grant, which permits a peer to access the memory. This module
+//! knows nothing about peers.
 //!
 //! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the
-//! `Frozen`s made from it.
+//! `Frozen`s made from that buffer.
 
 mod allocator;
 mod buffer;

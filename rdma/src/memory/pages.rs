@@ -80,9 +80,9 @@ impl LeasedPages {
         self.first_page as usize * PAGE_BYTES
     }
 
-    /// Returns a second handle to the same pages. This is unsound, and exists only to inject bugs
-    /// in tests. The pages return to the pool when `self` is dropped, even if the duplicate still
-    /// exists.
+    /// Returns a second handle that points to the same pages but does not own them. The pages
+    /// return to the pool when `self` is dropped, even if the duplicate still exists. This is
+    /// unsound, and exists only to inject bugs in tests.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn duplicate_unsound(&self) -> Self {
         Self {

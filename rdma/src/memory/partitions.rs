@@ -2,7 +2,7 @@
 //! gets an equal share of the pages.
 //!
 //! The pool remains a single mapping, with one memory registration per RDMA device. If there is
-//! only one partition, allocation ignores it.
+//! only one partition, the allocator ignores NUMA preferences.
 
 #[cfg(feature = "verbs")]
 use super::PAGE_BYTES;

@@ -6,16 +6,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A buffer whose ranges are handed out as buffers of their own. Each part keeps the whole buffer's
-/// memory alive.
+/// A buffer from which ranges (parts) can be taken as separate buffers. Each part keeps the whole
+/// buffer's memory alive.
 ///
 /// Granting a peer access to a part does not count as a transfer in [`super::AdoptedMemoryStats`].
-/// Such grants replace an earlier grant of the whole buffer, which has already been counted.
+/// Parts are granted in place of an earlier grant of the whole buffer, and that grant has already
+/// been counted.
 pub struct BufferParts {
     /// Keeps the memory alive. Its bytes are never accessed through this field, because the parts
     /// own them.
     whole_buffer: Arc<Buffer>,
-    /// Maps the start offset of each part that was handed out to its end offset.
+    /// Maps the start offset of each part that has been taken to its end offset.
     taken_ranges: BTreeMap<usize, usize>,
 }
 

@@ -99,13 +99,14 @@ impl Pool {
         ))
     }
 
-    /// Returns the number of pages for `bytes`, or `None` if that exceeds the pool.
+    /// Returns the number of pages needed for `bytes` bytes, or `None` if the pool is too small.
     fn page_count_for(&self, bytes: usize) -> Option<u32> {
         let page_count = u32::try_from(bytes.div_ceil(PAGE_BYTES).max(1)).ok();
         page_count.filter(|_| bytes <= self.capacity_bytes())
     }
 
-    /// Returns the pool's virtual address range, which is valid while any clone exists.
+    /// Returns the pool's virtual address range, which stays valid while any clone of the pool
+    /// exists.
     pub fn address_range(&self) -> Range<usize> {
         let start = self.page_pool.mapping.base_address().addr().get();
         start..start + self.capacity_bytes()

@@ -30,12 +30,12 @@ impl Pool {
     }
 
     /// Wraps a heap allocation in a buffer. When the buffer's last owner is dropped, the allocation
-    /// is freed; it does not join the pool.
+    /// is freed instead of being added to the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let len = bytes.len();
         let region = self.adopt(RawBox(NonNull::from(Box::leak(bytes))));
-        // This buffer has exclusive access, as `from_adopted_memory` requires: it is the region's
-        // only buffer, and the box owned the memory exclusively.
+        // `from_adopted_memory` requires exclusive access to the bytes. That holds here, because
+        // the box owned them exclusively and this is the region's only buffer.
         Buffer::from_adopted_memory(region.memory, 0, len, true, None)
     }
 
@@ -60,8 +60,8 @@ impl HostRegion {
         self.memory.start()
     }
 
-    /// Returns another handle to the same memory, with the guard `keepalive` attached. The guard is
-    /// dropped once the new handle and the buffers created from it are gone.
+    /// Returns a new handle to the same memory that also owns `keepalive`. That value is dropped
+    /// once the new handle and the buffers created from it are gone.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),
@@ -83,8 +83,8 @@ impl HostRegion {
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
     /// dropped.
     ///
-    /// Application code that the caller cannot control may break this rule. The bytes then have
-    /// unspecified values, but this crate's memory management never depends on them.
+    /// If application code outside the caller's control breaks this rule, the bytes have
+    /// unspecified values. This crate's memory management never depends on those values.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .len_if_in_bounds(&range)

@@ -2,21 +2,21 @@
 //! the owning end writes the block, and the peer only reads it.
 //!
 //! At offset 4096, the block holds a ring buffer of *descriptors*, one for each operation that this
-//! end has posted. The ring is indexed by position modulo `RING_BYTES`. It needs no consumer index,
-//! because an entry is free once its operation has completed.
+//! end has posted. A position in the ring is a running byte count, taken modulo `RING_BYTES`. The
+//! ring needs no consumer index, because an entry is free once its operation has completed.
 //!
-//! The block starts with these words (`ControlWord`), each in its own cache line:
+//! The block starts with these 64-bit words (`ControlWord`), each in its own cache line:
 //!
 //! - Offset 0, `ProducedBytes`: total bytes written to the ring.
 //! - Offset 64, `Completed`: number of the peer's operations that this end has executed, in order.
 //! - Offset 128, `Status`: 0, or the error with which this end rejected an operation of the peer.
 //!   The rejected operation is the one after the last completed one.
-//! - Offset 192, `FinishedReadCount`: number of this end's READs whose data has been copied from the peer's
-//!   memory.
-//! - Offset 256, `SleepCounter`: incremented whenever the task that serves this end sleeps or wakes.
-//!   An odd value means that the task is asleep.
-//! - Offset 320, `AwaitedSequenceNumber`: sequence number of the local operation whose completion must wake this
-//!   end.
+//! - Offset 192, `FinishedReadCount`: number of this end's READs whose data has been copied from
+//!   the peer's memory.
+//! - Offset 256, `SleepCounter`: incremented whenever the task that serves this end sleeps or
+//!   wakes. An odd value means that the task is asleep.
+//! - Offset 320, `AwaitedSequenceNumber`: the peer must wake this end when it completes the
+//!   operation with this sequence number.
 //! - Offset 384, `CloseState`: 0, `CLOSING` (1) or `PEER_ACCESS_STOPPED` (2).
 
 use super::peer::PeerMapping;
@@ -28,10 +28,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Size of the ring, which holds the descriptors of posted operations. It fits three maximum-size
 /// messages, or a full send queue of READs and WRITEs.
 pub(super) const RING_BYTES: u64 = 64 << 10;
-/// Size of a control block.
 pub(super) const CONTROL_BLOCK_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
-/// Value of the `CloseState` word while this end is in the error state, but may still access the peer's
-/// memory.
+/// Value of the `CloseState` word once this end has failed or closed the connection, but may still
+/// be accessing the peer's memory.
 pub(super) const CLOSING: u64 = 1;
 /// Value of the `CloseState` word once this end no longer accesses the peer's memory.
 pub(super) const PEER_ACCESS_STOPPED: u64 = 2;
@@ -78,7 +77,7 @@ impl LocalControlBlock {
     }
 
     /// Copies `bytes` into the ring at `position`. The caller must hold the `RingProducer` lock,
-    /// and must have checked that the peer has consumed the bytes that are overwritten.
+    /// and must have checked that the peer has consumed the bytes that this call overwrites.
     pub(super) fn write_ring(&self, position: u64, bytes: &[u8]) {
         let start_offset = (position % RING_BYTES) as usize;
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start_offset));

@@ -38,7 +38,8 @@ pub(crate) enum Descriptor {
 }
 
 impl Descriptor {
-    /// Returns the number of ring bytes that the descriptor and its message occupy.
+    /// Returns the number of ring bytes that the descriptor occupies, including a SEND's padded
+    /// message.
     pub(crate) fn ring_bytes(self) -> u64 {
         let message_bytes = match self {
             Self::Send { bytes } => u64::from(bytes),
@@ -82,7 +83,8 @@ impl Descriptor {
         encoded
     }
 
-    /// Returns `None` for any input that `encode` does not produce.
+    /// Decodes a descriptor. Returns `None` unless the input is exactly what `encode` would
+    /// produce.
     pub(crate) fn decode(encoded: &[u8; DESCRIPTOR_BYTES]) -> Option<Self> {
         let [kind_code, flags, ..] = *encoded;
         let bytes = u32::from_le_bytes(*encoded.get(4..)?.first_chunk()?);

@@ -40,7 +40,7 @@ impl WakeEvent {
     }
 }
 
-/// Wakes the reactor of the other end.
+/// Wakes the peer's reactor. To *ring* the doorbell is to write to the peer's eventfd.
 pub(super) struct Doorbell {
     event_fd: OwnedFd,
     /// The peer's sleep counter (`ControlWord::SleepCounter`) when this end last woke the peer.
@@ -55,11 +55,12 @@ impl Doorbell {
         }
     }
 
-    /// Wakes the peer if it is asleep (its sleep counter is odd), at most once per sleep.
+    /// Wakes the peer if it is asleep, at most once per sleep. The peer's sleep counter is odd
+    /// while it sleeps.
     ///
     /// No wake-up is lost. This end publishes new work, executes a memory fence, and then loads the
     /// peer's sleep counter. The peer stores its sleep counter, executes a memory fence, and then
-    /// checks for work again. At least one of the two therefore sees the other's store.
+    /// checks for work again. At least one of the two ends therefore sees the other's store.
     pub(super) fn ring_if_asleep(&self, peer_control: &PeerControlBlock) {
         fence(Ordering::SeqCst);
         let sleep_counter = peer_control.load(ControlWord::SleepCounter);

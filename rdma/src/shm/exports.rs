@@ -1,6 +1,6 @@
 //! Passes an [`Export`] (an immutable shared-memory buffer) to the peer. The sender passes the
-//! export's memfd over the connection's Unix socket, together with a random 8-byte token. It then
-//! refers to the export by that token in a SEND. The memfd always arrives before the SEND.
+//! export's memfd over the connection's Unix socket, together with a random 8-byte token. A later
+//! SEND operation refers to the export by that token. The memfd always arrives before the SEND.
 
 use super::ShmLink;
 use super::peer::PeerMapping;
@@ -12,8 +12,8 @@ use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 
-/// Maximum number of received exports that have not been mapped yet. When another arrives, the
-/// oldest one's file descriptor is closed.
+/// Maximum number of received exports that have not been mapped yet. Beyond this limit, the oldest
+/// export is dropped and its memfd is closed.
 const UNMAPPED_EXPORTS_MAX: usize = 64;
 
 impl ShmLink {
@@ -23,9 +23,9 @@ impl ShmLink {
         Ok(token)
     }
 
-    /// Reads one token and its memfd from the socket without waiting. The end that initiated the
-    /// connection stores them, and the accepting end discards them. Returns the number of bytes
-    /// read, which is 0 if the peer has closed the socket.
+    /// Reads one token and its memfd from the socket without waiting. If this end initiated the
+    /// connection, it stores both in `received_exports`. Otherwise it discards them. Returns the
+    /// number of bytes read, which is 0 if the peer has closed the socket.
     pub(super) fn receive_export(&self) -> io::Result<usize> {
         let mut token_bytes = [0; size_of::<u64>()];
         let mut cmsg_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

@@ -21,17 +21,18 @@ pub(super) struct RingProducer {
     freed_bytes: u64,
     /// Sequence number of the newest operation in the ring.
     last_sequence_number: u64,
-    /// Number of operations at the tail of the send queue that did not fit in the ring.
+    /// Number of operations at the tail of the send queue that did not fit in the ring (the
+    /// *backlog*).
     backlog_len: usize,
     finished_read_count: u64,
 }
 
 impl ShmLink {
     /// Posts a list of operations to the ring, and returns the last one's sequence number.
-    /// Operations that do not fit stay in the send queue (the *backlog*).
+    /// Operations that do not fit stay in the backlog.
     ///
-    /// If the ring or the memory pool is out of space, also asks the peer to wake this end on
-    /// completion, so that the space is freed promptly.
+    /// If the ring or the memory pool is out of space, also asks the peer to wake this end when
+    /// these operations complete, so that their space is freed promptly.
     pub(crate) fn post(
         &self,
         operations: impl Iterator<Item = (Operation, Completer)>,
@@ -118,8 +119,8 @@ impl ShmLink {
     }
 
     /// Completes the operations with sequence numbers up to and including `completed_count`. For a
-    /// READ, copies the data from the peer's memory pool. Returns the number of operations that
-    /// this call completed.
+    /// READ, first copies the data from the peer's memory pool. Returns the number of operations
+    /// that this call completed (reaped).
     fn complete_through(
         &self,
         send_state: &mut SendQueueState,

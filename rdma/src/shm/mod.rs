@@ -1,5 +1,5 @@
 //! The `shm` transport, which connects processes on one host through shared memory. Each end can
-//! write only its own memory, and maps the other end's read-only.
+//! write only its own memory, and maps the peer's memory read-only.
 //!
 //! Each end shares one **control block** ([`control`]) per connection. The block holds a ring of
 //! descriptors for the operations that this end has posted. It also counts the peer's operations
@@ -10,21 +10,22 @@
 //! that the other relies on. The file descriptors are passed over a Unix socket, after both ends
 //! have authenticated with the cluster key. The socket closes when the peer dies for any reason.
 //!
-//! The *initiator* posts an operation, and the *responder* executes it. With a *grant*, the
-//! responder permits the initiator to access a range of its memory. A WRITE or READ copies its data
-//! only once.
+//! The *initiator* posts an operation, and the *responder* executes it. A *grant* is the
+//! responder's permission for the initiator to access a range of the responder's memory. A WRITE or
+//! READ copies its data only once.
 //!
 //! - WRITE: the responder checks the grant and copies from the initiator's pool. Because the
 //!   responder does the copy, even a stalled initiator cannot touch the destination after its grant
 //!   is revoked.
-//! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them
-//!   from the responder's pool. The responder unpins them when the initiator reports that it is
-//!   done, or dies.
+//! - READ: the responder checks the grant and pins the requested bytes, which are immutable. The
+//!   initiator copies them from the responder's pool. The responder unpins them when the initiator
+//!   reports that it is done, or dies.
 //! - SEND: the message travels in the ring.
 //!
 //! Limitations: a peer can *read* the whole pool, not only granted ranges. All peers of one pool
-//! must therefore be trusted with its contents, and an external client gets its own `Domain`, with
-//! a separate pool. A hostile peer can also block this end when it writes to the peer's eventfd.
+//! must therefore be trusted with its contents. For this reason, each external client gets its own
+//! `Domain`, with a separate pool. A hostile peer can also make this end block in a write to the
+//! peer's eventfd.
 //!
 //! Peer memory is never read twice. A descriptor is first copied out, and the copy is validated and
 //! used. A peer that changes its memory meanwhile harms only itself.
@@ -78,11 +79,12 @@ pub(crate) struct ShmLink {
     /// The Unix socket to the peer. It carries the memfds of exports (immutable buffers outside the
     /// pool), and closes when the peer exits.
     socket: UnixStream,
-    /// The received exports that have not been mapped yet, each as its identifying token and its
-    /// memfd. `None` at the end that accepted the connection, which discards any exports.
+    /// The token and memfd of each received export that has not been mapped yet. The token is a
+    /// random id that the sender chose. This field is `None` at the end that accepted the
+    /// connection, because that end discards exports.
     received_exports: Mutex<Option<VecDeque<(u64, OwnedFd)>>>,
     ring_producer: Mutex<RingProducer>,
-    /// Number of this end's operations whose completions have been processed.
+    /// Number of this end's operations whose completions have been processed (reaped).
     reaped_count: AtomicU64,
     /// Failed WRITEs, kept because the peer may still be copying from their buffers.
     quarantined_operations: Mutex<Vec<Operation>>,
@@ -126,8 +128,9 @@ impl ShmLink {
         self.socket.as_fd()
     }
 
-    /// Puts the connection in the error state. The buffers of outstanding WRITEs are quarantined
-    /// (not reused) until the reactor knows that the peer has stopped copying from them.
+    /// Puts the connection in the error state. The buffers of outstanding WRITEs move to
+    /// `quarantined_operations`. They are not reused until the reactor knows that the peer has
+    /// stopped copying from them.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
         let Some(mut failed_operations) = self
             .queue_pair

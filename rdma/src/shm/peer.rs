@@ -15,9 +15,9 @@ use std::ptr::{NonNull, null_mut};
 /// The `statfs` file system type of a memfd backed by normal pages. A hugetlb memfd is rejected,
 /// because accessing it can raise SIGBUS if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// Limit on the resident size of one mapping. Pages that this process has read count toward its
-/// resident set. When they exceed this limit, they are all released. Peers reuse their buffers, so
-/// a steady load usually stays below the limit and causes no page faults.
+/// Limit on the resident size of one mapping. The peer's pages count toward this process's resident
+/// set once it has read them. When they exceed this limit, they are all released. Peers reuse their
+/// buffers, so a steady load usually stays below the limit and causes no page faults.
 const RESIDENT_BYTES_MAX: usize = 16 << 20;
 /// Number of bytes that Linux maps per page fault by default (its fault-around size).
 const FAULT_AROUND_BYTES: usize = 64 << 10;
@@ -25,7 +25,7 @@ const FAULT_AROUND_BYTES: usize = 64 << 10;
 pub(super) struct PeerMapping {
     base_address: NonNull<u8>,
     bytes: usize,
-    /// The blocks that were read since the last `release_resident_pages`, by index. A block is
+    /// Indexes of the blocks that were read since the last `release_resident_pages`. A block is
     /// `FAULT_AROUND_BYTES` long.
     resident_block_indexes: Mutex<BTreeSet<usize>>,
 }

@@ -2,9 +2,9 @@
 //! operations, processes this end's completions, and sleeps when idle.
 //!
 //! Each end has a control block, which the other end can read. The block holds a ring of posted
-//! operations, and words that describe the end's state (`ControlWord`).
+//! operations, and 64-bit words that describe the end's state (`ControlWord`).
 //!
-//! Invariant: this end sets its `Closed` word to `PEER_ACCESS_STOPPED` only once it no longer
+//! Invariant: this end sets its `CloseState` word to `PEER_ACCESS_STOPPED` only once it no longer
 //! copies from the peer's memory.
 
 use super::ShmLink;
@@ -105,7 +105,7 @@ impl<'a> Reactor<'a> {
         } else if is_peer_gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
-        // Test the `Closed` word, not the queue pair's error state. Another thread may still be
+        // Test the `CloseState` word, not the queue pair's error state. Another thread may still be
         // inside `fail`, and until that call finishes, a READ may be copying from the peer's
         // memory. `fail` sets the word only after such copies have ended.
         link.own_control.load(ControlWord::CloseState) >= CLOSING
@@ -199,7 +199,8 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    /// Copies a WRITE's data from the peer's pool into the local range that the peer was granted.
+    /// Copies a WRITE's data from the peer's pool into local memory, after checking that the peer
+    /// was granted access to that memory.
     fn execute_write(
         &mut self,
         (key, address, bytes): (u64, u64, u32),
@@ -298,8 +299,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Whether `process_pending_work` has anything to do. A decrease in one of the peer's counters
-    /// is ignored, because a faulty peer could otherwise cause a busy loop.
+    /// Returns whether `process_pending_work` has anything to do. Ignores a decrease in the peer's
+    /// completed or finished-READ count, because a faulty peer could otherwise cause a busy loop.
     fn has_work(&self) -> bool {
         let peer_control = &self.link.peer_control;
         peer_control.load(ControlWord::ProducedBytes) != self.consumed_bytes
@@ -331,7 +332,7 @@ impl<'a> Reactor<'a> {
             .store(ControlWord::SleepCounter, self.sleep_counter);
     }
 
-    /// Spins for the configured time, and returns whether work arrived.
+    /// Busy-polls for the configured time, and returns whether work arrived.
     async fn spin_for_work(&self) -> bool {
         let spin_duration = self.link.queue_pair.tunables.spin;
         if spin_duration.is_zero() {
@@ -350,15 +351,15 @@ impl<'a> Reactor<'a> {
         false
     }
 
-    /// After a failure, tells the peer that this end has stopped accessing the peer's memory. Then
-    /// waits until the peer has also stopped or has died. Finally frees the buffers that the peer
-    /// might have been copying from.
+    /// Shuts down this end after the connection has ended. First tells the peer that this end has
+    /// stopped accessing the peer's memory. Then waits until the peer has also stopped or has died.
+    /// Finally frees the buffers that the peer might have been copying from.
     async fn stop(&mut self) {
         let link = self.link;
         link.own_control
             .store(ControlWord::CloseState, PEER_ACCESS_STOPPED);
-        // Shutdown takes only a few wake-ups, so it ignores the `Sleeping` word. Each end signals
-        // the other's eventfd unconditionally.
+        // Each end signals the other's eventfd without checking its `SleepCounter` word. Shutdown
+        // takes only a few wake-ups, so the extra system calls do not matter.
         link.doorbell.ring_unconditionally();
         while !self.is_peer_gone
             && link.peer_control.load(ControlWord::CloseState) != PEER_ACCESS_STOPPED

@@ -39,8 +39,8 @@ pub(super) struct PeerResources {
     pub(super) doorbell: Doorbell,
 }
 
-/// Binds a socket at `path`, replacing a stale one. Creates the parent directory, since `/run` is
-/// empty after each boot.
+/// Binds a socket at `path`, replacing any socket file that nobody is listening on. Creates the
+/// parent directory, since `/run` is empty after each boot.
 pub(crate) fn bind_socket(path: &Path) -> io::Result<UnixListener> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {

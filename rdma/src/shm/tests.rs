@@ -1,7 +1,7 @@
 //! Tests of a shared-memory connection with a malicious peer. The peer writes arbitrary, changing
 //! data to the memory that it shares, including its control block and its ring of operations. The
-//! connection may fail, but the honest end must not panic, hang, leak memory or allow a write that
-//! it has not granted.
+//! connection may fail, but the honest end must not panic, hang or leak memory. The peer must not
+//! be able to write to memory without a grant (permission from the honest end).
 #![cfg(test)]
 
 use super::control::{
@@ -30,8 +30,8 @@ const CONTROL_WORDS: [ControlWord; 7] = [
     ControlWord::CloseState,
 ];
 
-/// A connection under test. The test acts as the malicious peer through `control` and `socket`. The
-/// other two fields belong to the honest end.
+/// Both ends of a connection under test. The test acts as the malicious peer through
+/// `control_block` and `socket`. The other two fields belong to the honest end.
 struct MaliciousPeer {
     honest_link: Arc<ShmLink>,
     honest_connection: Connection,

@@ -22,8 +22,8 @@ pub(crate) const HEADER_BYTES: usize = 40;
 /// A decoded frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
-    /// Request (RDMA WRITE): `bytes` bytes of payload follow. The receiver writes them at
-    /// `address`, if it has granted that access under `key`.
+    /// Request (RDMA WRITE), followed by `bytes` bytes of payload. The receiver writes the payload
+    /// at `address`, provided that the remote key `key` grants that access.
     Write {
         sequence: u64,
         key: u64,
@@ -31,15 +31,15 @@ pub(crate) enum Frame {
         bytes: u32,
         immediate: Option<u32>,
     },
-    /// Request (RDMA READ): the receiver responds with `bytes` bytes from `address`, if it has
-    /// granted that access under `key`.
+    /// Request (RDMA READ). The receiver responds with `bytes` bytes from `address`, provided that
+    /// the remote key `key` grants that access.
     Read {
         sequence: u64,
         key: u64,
         address: u64,
         bytes: u32,
     },
-    /// Request: a message of `bytes` bytes follows.
+    /// Request (SEND), followed by a message of `bytes` bytes.
     Send { sequence: u64, bytes: u32 },
     /// Response: all requests with sequence numbers up to and including `sequence` were executed.
     Ack { sequence: u64 },
@@ -96,7 +96,7 @@ impl Frame {
         header
     }
 
-    /// Returns `None` for any input that `encode` does not produce.
+    /// Decodes a header. Returns `None` unless the input is exactly what `encode` would produce.
     pub(crate) fn decode(header: &[u8; HEADER_BYTES]) -> Option<Self> {
         let [kind_code, flags, ..] = *header;
         let bytes = u32::from_le_bytes(*header.get(4..)?.first_chunk()?);

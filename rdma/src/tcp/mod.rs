@@ -9,11 +9,11 @@
 //! payload directly into the granted memory. Executed requests are acknowledged in order and in
 //! batches.
 //!
-//! Limitations: revoking a grant may block for one system call, because a `read(2)` into the
-//! granted memory cannot be interrupted. An unresponsive peer is detected only by the operation
-//! timeout or the kernel's keep-alive.
+//! Limitations: revoking a grant may have to wait for a `read(2)` into the granted memory to
+//! return, because that call cannot be interrupted. An unresponsive peer is detected only by the
+//! operation timeout or by TCP keep-alive.
 //!
-//! If both ends agreed to encrypt, the frames are wrapped in encrypted records
+//! If both ends agreed to encrypt, the frames are wrapped in encrypted records, as in TLS
 //! ([`crate::wire::stream`]). Encryption costs a copy at each end. A record's contents are used
 //! only after the record is authenticated.
 //!
@@ -58,7 +58,8 @@ pub(crate) struct TcpLink {
 }
 
 impl TcpLink {
-    /// Starts the connection's reader and writer. `ciphers` is `None` for a plaintext connection.
+    /// Starts the task that reads and writes the connection's frames. `ciphers` is `None` for a
+    /// plaintext connection.
     fn start(
         queue_pair: QueuePair,
         stream: TcpStream,
@@ -117,9 +118,9 @@ impl TcpLink {
         oldest_operation_error: OperationError,
         final_frame: Option<Frame>,
     ) {
-        // A TCP peer never reads this process's memory, so the operations' buffers can be freed
-        // immediately. If a frame is only partly written, `outbox` (the queue of outgoing frames)
-        // keeps its payload alive.
+        // A TCP peer never accesses this process's memory directly, so the operations' buffers can
+        // be freed immediately. If a frame is only partly written, `outbox` keeps its payload
+        // alive.
         if let Some(pending_operations) = self
             .queue_pair
             .enter_error_state(reason, oldest_operation_error)
@@ -174,8 +175,8 @@ fn build_request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload)
     }
 }
 
-/// Sets the socket options for all streams within the cluster: `TCP_NODELAY`, and timeouts that
-/// detect a vanished peer.
+/// Sets the socket options that every TCP stream within the cluster uses: `TCP_NODELAY`, and the
+/// timeouts that detect a dead or unreachable peer.
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

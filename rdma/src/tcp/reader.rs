@@ -19,8 +19,8 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::timeout;
 
-/// Size of the read-ahead buffer. It holds a 4 KiB payload with its frame header, and most messages
-/// fit too.
+/// Size of the read-ahead buffer. A 4 KiB payload fits in it together with its frame header, and so
+/// do most messages.
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Number of bytes to read before the task yields to the runtime.
 const BYTES_PER_YIELD: usize = 2 << 20;
@@ -37,9 +37,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the reader stopped.
 enum StopReason {
-    /// The stream ended or broke without a `PeerClosed`.
+    /// The stream ended or broke without a `Frame::Bye` from the peer.
     Disconnected,
-    /// The peer sent `PeerClosed`.
+    /// The peer closed the connection cleanly, by sending `Frame::Bye`.
     PeerClosed,
     /// This end has entered the error state.
     LocalFailure,

@@ -1,6 +1,6 @@
 //! Tests of a TCP connection with a malicious peer that sends arbitrary bytes after a valid setup.
-//! The connection may fail, but the honest end must not panic, hang, leak memory or allow a write
-//! that it has not granted.
+//! The connection may fail, but the honest end must not panic, hang or leak memory. The peer must
+//! not be able to write to memory without a grant (permission from the honest end).
 #![cfg(test)]
 
 use super::frame::{Frame, HEADER_BYTES};
@@ -205,8 +205,8 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
     );
 }
 
-/// If `seal` revokes a grant halfway through a WRITE, the rest of the data is never written, and
-/// `seal` does not wait for the peer.
+/// Sealing a grant (`seal`) revokes it and returns its buffer. If that happens halfway through a
+/// WRITE, the rest of the data is never written, and `seal` does not wait for the peer.
 #[tokio::test]
 async fn revoking_grant_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();

@@ -17,8 +17,8 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Maximum number of queued frames. This end's requests are already limited by the send queue, so
-/// in practice this limits the responses to the peer's requests.
+/// Maximum number of queued frames. The send queue already limits this end's own requests, so in
+/// practice the limit applies to responses to the peer's requests.
 const QUEUED_FRAMES_MAX: usize = 1024;
 /// Maximum number of slices per `writev(2)`.
 const IO_SLICES_MAX: usize = 64;
@@ -38,9 +38,10 @@ struct OutboxState {
     /// Number of bytes of the first frame in `frames` that have been sent. On an encrypted stream,
     /// bytes count as soon as they have been encrypted.
     first_frame_written_bytes: usize,
-    /// Set for an encrypted stream.
+    /// `None` for a plaintext stream.
     encrypted_output: Option<EncryptedOutput>,
-    /// The socket is full; the writer task resumes when it is writable.
+    /// Set while the socket's send buffer is full. The writer task resumes writing when the socket
+    /// becomes writable.
     is_blocked: bool,
     /// Set once the connection's final frame is queued, or the stream is broken. No more frames are
     /// accepted after that.
@@ -48,7 +49,7 @@ struct OutboxState {
     has_overflowed: bool,
 }
 
-/// Encrypted records waiting to be sent.
+/// Encrypted data that is waiting to be sent. It is divided into records, as in TLS.
 struct EncryptedOutput {
     encryptor: Sealer,
     encrypted_records: Vec<u8>,
@@ -122,8 +123,8 @@ impl Outbox {
         });
     }
 
-    /// Drops all unsent frames, except a partly sent one, and queues `final_frame`. Frames pushed
-    /// after this call are ignored.
+    /// Queues `final_frame` in place of all unsent frames. A partly sent frame is still completed
+    /// first. Frames pushed after this call are ignored.
     pub(super) fn finish(&self, final_frame: Frame) {
         let mut state = self.state.lock();
         if state.is_finished {
@@ -286,9 +287,9 @@ impl OutboxState {
 /// last frame.
 pub(super) async fn run_writer(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Loop until the final frame is queued. Do not test the connection's error state instead. That
-    // state is set just before the final frame is queued, so this task could exit without sending
-    // the frame.
+    // Loop until the final frame is queued. Testing the connection's error state would be wrong.
+    // That state is set just before the final frame is queued, so this task could exit without
+    // sending the frame.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume_writing(&link.stream) {

@@ -1,6 +1,6 @@
-//! The resources of a work request that binds a memory window. A window gives a peer access to part
-//! of a registered memory region. The window and region must live until the device has executed or
-//! flushed the request.
+//! The resources of an RDMA work request that binds a memory window. A window gives a peer access
+//! to part of a registered memory region, under a remote key (rkey). The window and region must
+//! live until the device has executed or flushed the request.
 
 use super::ffi::{MemoryRegion, MemoryWindow};
 use crate::engine::grants::AccessRight;
@@ -89,7 +89,7 @@ impl WindowBinding {
     }
 }
 
-/// Increments the rkey's low eight bits, as libibverbs' ibv_inc_rkey() does. The application must
+/// Increments the rkey's low eight bits, as `ibv_inc_rkey` in libibverbs does. The application must
 /// choose a new value for those bits each time it binds the window. They wrap around, so an rkey
 /// repeats every 256 binds.
 fn next_rkey(rkey: u32) -> u32 {

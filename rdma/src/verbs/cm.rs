@@ -1,11 +1,11 @@
-//! Wrappers for the RDMA connection manager (CM). Each CM id has its own event channel, so that a
-//! connection waits for its own events without a dispatcher.
+//! Wrappers for the RDMA connection manager (CM). Each CM id (the CM's equivalent of a socket) has
+//! its own event channel. A connection can therefore wait for its own events without a dispatcher.
 //!
 //! Events are copied and acknowledged immediately, so no pointer to librdmacm's event data is held
 //! across an `.await`.
 //!
-//! Invariant: the queue pair is destroyed first, then its CM id, then the id's event channel. The
-//! `link` module is responsible for the first step.
+//! Invariant: a connection's queue pair is destroyed first, then its CM id, then the id's event
+//! channel. The `link` module is responsible for the first step.
 
 use super::context::{Context, claim_devices_for_process};
 use super::ffi::set_non_blocking;
@@ -31,8 +31,8 @@ use tokio::io::unix::AsyncFd;
 
 /// Exponent of the default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT_EXPONENT: u8 = 16;
-/// Maximum ACK timeout exponent, which gives 4.096 µs × 2^20, or 4.3 s per attempt. It applies when
-/// `TimeScale` lengthens the process's timeouts.
+/// Maximum ACK timeout exponent, which gives 4.096 µs × 2^20, or 4.3 s per attempt. This cap
+/// matters only when all of the process's timeouts are lengthened by a `TimeScale` factor.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
 pub(super) const TRANSPORT_RETRIES: u8 = 6;
@@ -90,13 +90,14 @@ impl Drop for EventChannel {
 pub(super) enum CmEvent {
     AddressResolved,
     RouteResolved,
-    /// A connection request, with the `Greeting` from its private data. Its CM id uses the
-    /// listener's event channel until `CmEndpoint::from_request` migrates the id.
+    /// A connection request, with the peer's `Greeting` decoded from the private data. The
+    /// request's CM id uses the listener's event channel until `CmEndpoint::from_request` gives it
+    /// its own.
     ConnectRequest(CmId, Option<Greeting>),
     /// The connection is established. On the connecting side, the event carries the peer's
     /// `Greeting`, decoded from the private data of its reply.
     Established(Option<Greeting>),
-    /// The peer rejected the connection, or was unreachable.
+    /// The peer rejected the connection or was unreachable, or address or route resolution failed.
     Rejected(io::Error),
     Disconnected,
     /// The device is being removed.
@@ -205,8 +206,8 @@ impl CmEndpoint {
         u16::from_be(unsafe { rdma_get_src_port(self.id.as_ptr()) })
     }
 
-    /// Resolves the device and route to a peer, for the given traffic class (IP type of service).
-    /// On InfiniBand, the subnet manager maps the class to a service level.
+    /// Resolves the local device and the route to a peer, for the given traffic class (IP type of
+    /// service). On InfiniBand, the subnet manager maps the class to a service level.
     ///
     /// The peer uses the same class, since it takes its route from the connection request. See
     /// `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux.
@@ -242,8 +243,8 @@ impl CmEndpoint {
             .await
     }
 
-    /// Sets the local ACK timeout. Failure is only logged. An old kernel without this option keeps
-    /// its own, longer default.
+    /// Sets the local ACK timeout. Failure is only logged, because old kernels lack this option.
+    /// They keep their own, longer default.
     pub(super) fn set_ack_timeout(&self) {
         self.set_option(OPTION_ACK_TIMEOUT, ack_timeout_exponent(), "ACK timeout");
     }
@@ -276,7 +277,8 @@ impl CmEndpoint {
     }
 
     /// Starts connecting the id's queue pair. Each direction allows up to `max_outstanding_reads`
-    /// READs in flight. An `Established` or `Rejected` event follows.
+    /// READs in flight. The result arrives later, as a `CmEvent::Established` or
+    /// `CmEvent::Rejected` event.
     pub(super) fn connect(&self, greeting: Greeting, max_outstanding_reads: u8) -> io::Result<()> {
         let private_data = greeting.encode();
         let mut parameters = connection_parameters(&private_data, max_outstanding_reads);
@@ -311,9 +313,11 @@ impl CmEndpoint {
     }
 }
 
-/// Returns the RDMA device and port that own a local IP address. This asks the CM, because the GIDs
-/// of an InfiniBand port contain no IP addresses. The CM finds such a port through its IPoIB
-/// interface (see `rdma_bind_addr(3)`).
+/// Returns the RDMA device and port number that own a local IP address.
+///
+/// The lookup uses the CM instead of the ports' GID tables, because InfiniBand GIDs contain no IP
+/// addresses. The CM finds an InfiniBand port through its IPoIB interface (see
+/// `rdma_bind_addr(3)`).
 pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     claim_devices_for_process()?;
     let mut id = null_mut();

@@ -1,7 +1,8 @@
 //! Polls RDMA completion queues, and dispatches the completions to their connections.
 //!
-//! Each core has one completion channel. A task on the device's NUMA node ([`super::threads`])
-//! waits on that channel. Once all its queues are empty, the task keeps polling them for
+//! A device has up to one poller per CPU core. A poller owns a completion channel and the queues
+//! that report to it. Its task runs on the device's NUMA node ([`super::threads`]), and waits on
+//! that channel. Once all its queues are empty, the task keeps polling them for
 //! `busy_poll_duration` before it sleeps.
 //!
 //! A caller that waits for a completion may also poll the queue directly (`poll_all`).
@@ -37,7 +38,7 @@ pub(super) trait CompletionHandler: Send + Sync {
 }
 
 /// The completion handlers of a device's connections, keyed by connection number. The upper 32 bits
-/// of each work request id hold that number, which routes each completion to its connection.
+/// of each work request id hold that number, so a completion can be routed to its connection.
 #[derive(Default)]
 pub(super) struct CompletionHandlerTable {
     handlers_by_connection_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
@@ -70,7 +71,7 @@ impl CompletionHandlerTable {
     }
 }
 
-/// The completion queues of one core, and the task that polls them.
+/// A completion channel, the completion queues that report to it, and the task that polls them.
 pub(super) struct CompletionPoller {
     context: Context,
     /// The NUMA node of the device.
@@ -143,7 +144,8 @@ impl CompletionPoller {
             .sum()
     }
 
-    /// Reserves entries in an existing queue, or in a new one.
+    /// Reserves `entry_count` entries in a completion queue. Creates a queue if no existing one has
+    /// enough unreserved entries.
     pub(super) fn reserve_entries(self: &Arc<Self>, entry_count: u32) -> io::Result<CqReservation> {
         self.ensure_polling_task()?;
         let mut queues = self.queues.lock();
@@ -204,8 +206,8 @@ impl CompletionPoller {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
         // Drain the queue after arming it, since completions that arrived before it was armed raise
-        // no event. Poll the other queues too, because their events are not read until this loop
-        // ends. Under load, it may never end.
+        // no event. Poll the other queues too. Their events are not read until this loop ends,
+        // which under load may never happen.
         let mut last_completion_at = Instant::now();
         loop {
             match self.poll_each_queue_once() {
@@ -219,8 +221,7 @@ impl CompletionPoller {
 
     /// Handles up to one batch of completions per queue, and returns how many it handled.
     fn poll_each_queue_once(&self) -> usize {
-        // Lock `queues` for each lookup only, so that it is not locked while completion handlers
-        // run.
+        // Lock `queues` only during each lookup, so that completion handlers run without that lock.
         let queue_at = |index: usize| self.queues.lock().get(index).cloned();
         (0..)
             .map_while(queue_at)

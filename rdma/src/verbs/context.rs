@@ -16,8 +16,9 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// PID of the process that first used RDMA connection management, or 0. A forked child inherits the
-/// open devices. The child's RDMA calls must be rejected, because they would affect the parent.
+/// PID of the process that first used the RDMA connection manager, or 0 if none has. A forked child
+/// inherits the parent's open devices. The child's RDMA calls must be rejected, because they would
+/// affect the parent.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 const USED_AFTER_FORK_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
 
@@ -38,8 +39,8 @@ pub(super) fn check_not_forked() -> Result<(), &'static str> {
     }
 }
 
-/// The libibverbs context of an open device. It does not keep the device open. Its holder must do
-/// that, for example with an `OpenDevice`.
+/// The libibverbs context of an open device. A `Context` does not keep the device open. The caller
+/// must do that, for example by holding an `OpenDevice`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Context(pub(super) NonNull<ibv_context>);
 
@@ -79,7 +80,7 @@ pub(super) struct OpenDevice {
 }
 
 impl OpenDevice {
-    /// Returns all devices that connection management can use.
+    /// Returns all devices that the RDMA connection manager can use.
     pub(super) fn open_all() -> io::Result<Vec<Self>> {
         claim_devices_for_process()?;
         let mut device_count = 0;

@@ -1,10 +1,10 @@
 //! The RDMA devices that a `Domain` uses. A `Domain` is a buffer pool and the connections that
-//! share it. On each device, it has its own protection domain and one registration of its pool. It
-//! also has registered buffers for SEND and RECV messages, which are called *slots*.
+//! share it. On each device, a `Domain` has its own protection domain and one registration of its
+//! pool. It also has registered buffers for SEND and RECV messages, which are called *slots*.
 //!
-//! The listen or connect address selects the device. If the host has a single device, the pool is
-//! registered when the `Domain` is opened. Otherwise it is registered with each device when that
-//! device is first used. Memory keys are specific to a device.
+//! A connection's listen or connect address determines its device. If the host has a single device,
+//! the pool is registered when the `Domain` is opened. Otherwise the pool is registered with each
+//! device when that device is first used. Memory keys are specific to a device.
 //!
 //! Invariant: the pool's registration alone gives peers no access. A peer needs a *grant*, which
 //! permits it to access one range of the pool (`link::window`).
@@ -23,12 +23,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of receive slots per connection. In memory, they come before its send slots.
+/// Number of receive slots per connection. In memory, a connection's receive slots come before its
+/// send slots.
 pub(super) const RECEIVE_SLOT_COUNT: usize = 72;
 pub(super) const SEND_SLOT_COUNT: usize = 24;
 const MESSAGE_BYTES_PER_CONNECTION: usize =
     ((RECEIVE_SLOT_COUNT + SEND_SLOT_COUNT) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
-/// Number of connections whose message slots share one memory registration.
+/// Number of connections whose message slots share one `MessageChunk`, and therefore one memory
+/// registration.
 const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Maximum number of outstanding READs per connection and direction.
 const OUTSTANDING_READS_MAX: i32 = 16;
@@ -52,15 +54,15 @@ pub(super) enum GrantMethod {
     /// A memory window on the pool's registration. The device enforces the window's bounds.
     Window,
     /// A memory window on a registration of exactly the granted range. Soft-RoCE needs this,
-    /// because it checks a window's key, rights and queue pair, but not its bounds. It checks only
-    /// the bounds of the underlying registration.
+    /// because it does not check a window's bounds. It checks only the window's key, rights and
+    /// queue pair, and the bounds of the underlying registration.
     WindowOnRegion,
     /// A registration of exactly the granted range, for devices without memory windows. Every queue
     /// pair in the protection domain can use its key.
     Region,
 }
 
-/// The devices that a domain has opened.
+/// The devices that a `Domain` has opened.
 pub(crate) struct DeviceSet {
     pool: Pool,
     busy_poll_duration: Duration,
@@ -68,8 +70,8 @@ pub(crate) struct DeviceSet {
 }
 
 impl DeviceSet {
-    /// Creates a domain's device set. If the host has exactly one device, registers the pool with
-    /// it immediately.
+    /// Creates the device set of a `Domain`. If the host has exactly one device, registers the pool
+    /// with it immediately.
     pub(crate) fn open(pool: &Pool, busy_poll_duration: Duration) -> io::Result<Arc<Self>> {
         let devices = Arc::new(Self {
             pool: pool.clone(),
@@ -82,7 +84,7 @@ impl DeviceSet {
         Ok(devices)
     }
 
-    /// Returns the device for a connection's context, opening it on first use.
+    /// Returns the device whose libibverbs context is `context`, opening it on first use.
     pub(super) fn get_or_open(&self, context: Context) -> io::Result<Arc<Device>> {
         let mut open_devices = self.open_devices.lock();
         if let Some(device) = open_devices
@@ -148,8 +150,8 @@ fn try_register_for_windows(
 pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
     std::sync::atomic::AtomicBool::new(false);
 
-/// A fabric `Domain`'s resources on one RDMA device. Each field is declared before the fields that
-/// it depends on, so that it is dropped first.
+/// A `Domain`'s resources on one RDMA device. Each field is declared before the fields that it
+/// depends on, so that it is dropped first.
 pub(super) struct Device {
     open_device: OpenDevice,
     /// At most `pollers_max` pollers. A new connection gets a new poller only if every existing
@@ -164,8 +166,8 @@ pub(super) struct Device {
     message_pool: Mutex<MessagePool>,
     pub(super) protection_domain: Arc<ProtectionDomain>,
     pub(super) grant_method: GrantMethod,
-    /// Whether the device is emulated, such as Soft-RoCE. On such a device, sends execute on the
-    /// posting thread.
+    /// Whether the device is emulated, such as Soft-RoCE. Such a device executes each work request
+    /// on the thread that posts it.
     pub(super) is_software: bool,
     /// Maximum number of outstanding READs per connection and direction.
     pub(super) max_outstanding_reads: u8,
@@ -286,7 +288,7 @@ impl Device {
         self.pool.with_preferred_node(self.numa_node)
     }
 
-    /// Allocates message memory for one connection.
+    /// Allocates the message slots of one connection.
     pub(super) fn allocate_message_slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut message_pool = self.message_pool.lock();
         if message_pool.free_slot_sets.is_empty() {
@@ -312,7 +314,7 @@ struct MessagePool {
     free_slot_sets: Vec<(Arc<MessageChunk>, usize)>,
 }
 
-/// Registered memory for the messages of several connections.
+/// Registered memory that holds the message slots of `CONNECTIONS_PER_CHUNK` connections.
 struct MessageChunk {
     region: MemoryRegion,
     /// Declared after `region`, which must be deregistered first.
@@ -365,8 +367,8 @@ impl MessageSlots {
     /// Returns the bytes received in a slot.
     ///
     /// # Safety
-    /// The device must not access the slot while the slice is in use: the slot's receive must have
-    /// completed, and must not have been posted again.
+    /// The device must not access the slot while the slice is in use. The slot's receive must
+    /// therefore have completed, and must not have been posted again.
     pub(super) unsafe fn received_data(&self, slot_index: usize, received_bytes: usize) -> &[u8] {
         // SAFETY: the range is inside the chunk's mapping, and is initialised because a new memfd
         // is zeroed. The caller guarantees that the device does not access the range.

@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, OnceLock};
 
 /// The signature of `ibv_reg_dmabuf_mr`. Its parameters are the protection domain, offset, length,
-/// remote address, file descriptor and access flags.
+/// I/O virtual address, file descriptor and access flags.
 type RegisterFn = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
 
 fn resolve_register_fn() -> Option<RegisterFn> {

@@ -128,7 +128,8 @@ pub(super) enum Access {
     LocalRead,
 }
 
-/// `IBV_ACCESS_RELAXED_ORDERING` of libibverbs/verbs.h, which the bindings do not have.
+/// The value of `IBV_ACCESS_RELAXED_ORDERING` in libibverbs/verbs.h. The Rust bindings lack this
+/// constant.
 const RELAXED_ORDERING: i32 = 1 << 20;
 
 impl Access {
@@ -321,8 +322,8 @@ impl MemoryWindow {
         unsafe { (*self.window.as_ptr()).rkey }
     }
 
-    /// Stores the remote key of the last bind. libibverbs does not update this field itself, but
-    /// uses it to identify the window in the next bind.
+    /// Stores the remote key of the last bind in the `ibv_mw`. libibverbs does not update that
+    /// field itself, but uses it to identify the window in the next bind.
     pub(super) fn set_remote_key(&self, remote_key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = remote_key }
@@ -365,8 +366,8 @@ impl CompletionChannel {
         Ok(channel)
     }
 
-    /// Consumes and acknowledges one event. Returns the `queue_number` that was passed to
-    /// `CompletionQueue::create` for the queue that raised it, or `None` if no event is pending.
+    /// Consumes and acknowledges one event. Returns the `queue_number` of the completion queue that
+    /// raised it (see `CompletionQueue::create`), or `None` if no event is pending.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut queue_number) = (null_mut(), null_mut());
         // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is

@@ -2,11 +2,11 @@
 //!
 //! The whole memory is registered when it is first used with a device, in the protection domain of
 //! the buffer pool. The registration allows only local access and the binding of memory windows, so
-//! by itself it gives peers no access. On some devices, giving a peer access to a range takes a
-//! second registration of exactly that range. [`super::link::window`] creates those.
+//! by itself it gives peers no access. On some devices, a peer can access a range only through a
+//! second registration of exactly that range. [`super::link::window`] creates such registrations.
 //!
-//! A failed registration is retried only after `REGISTRATION_RETRY_DELAY`. Otherwise a transfer
-//! would retry it for every chunk.
+//! A failed registration is retried only after `REGISTRATION_RETRY_DELAY`. Without this delay, a
+//! transfer would retry the registration for every chunk of its data.
 //!
 //! Invariant: a registration never outlives its memory. [`AdoptedMemory`] drops its registrations
 //! first, and every user of a registration holds the `AdoptedMemory`.
@@ -87,7 +87,8 @@ impl Device {
         Ok(registration)
     }
 
-    /// Returns the memory's lkey, or `None` if the memory is not registered with this device.
+    /// Returns the memory's local key (lkey), or `None` if the memory is not registered with this
+    /// device.
     pub(super) fn adopted_memory_local_key(&self, adopted_memory: &AdoptedMemory) -> Option<u32> {
         let registration_state = adopted_memory.registrations.lock();
         let mut registrations = registration_state

@@ -2,14 +2,15 @@
 //!
 //! Each operation becomes one or more work requests, which wait in `data_queue` until the device's
 //! send queue has space. A SEND, or a WRITE with immediate data, consumes one of the peer's posted
-//! receives. It therefore also waits for a flow-control credit, which stands for one such receive.
+//! receives. Such a request therefore also waits for a flow-control *credit*, which is permission
+//! to consume one receive.
 //!
 //! There is no dedicated posting thread. Whichever thread unblocks an operation posts it
 //! (`posting.rs`). See `inbound.rs` for receives and `lifecycle.rs` for teardown.
 //!
 //! Operations can be posted together as a chain. Only the last work request of a chain is
-//! signalled. Its completion implies that the earlier requests have completed too, since a queue
-//! pair completes requests in order.
+//! signalled, that is, generates a completion. That completion implies that the earlier requests
+//! have completed too, since a queue pair completes requests in order.
 //!
 //! Invariant: a work request leaves `posted_requests` only on completion or when the queue pair is
 //! destroyed, never because a caller stopped waiting.
@@ -55,7 +56,8 @@ use tokio::sync::Notify;
 /// - Bits 32 to 63: the connection number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
-/// One end of a connection over an RDMA device.
+/// One end of a connection over an RDMA device. `device_qp` is the queue pair on the device. The
+/// `QueuePair` holds the software state that all transports have in common.
 pub(crate) struct VerbsLink {
     pub(crate) pair: QueuePair,
     pub(crate) shutdown: ShutdownSignal,
@@ -69,8 +71,8 @@ pub(crate) struct VerbsLink {
     pub(super) device_qp: DeviceQueuePair,
     pub(super) message_slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
-    /// Unbound memory windows, in the order in which they were freed. They are reused when the peer
-    /// is next granted access to a memory range.
+    /// Unbound memory windows, in the order in which they were freed. A window is reused when this
+    /// end grants the peer access to another memory range.
     free_windows: Mutex<VecDeque<MemoryWindow>>,
     /// The connection's endpoint in the RDMA connection manager. Must be dropped after `device_qp`,
     /// which depends on it.
@@ -79,7 +81,7 @@ pub(crate) struct VerbsLink {
 }
 
 impl VerbsLink {
-    /// Wraps a newly created queue pair, to which nothing has been posted yet.
+    /// Creates the link for a new queue pair. Nothing may have been posted to `device_qp` yet.
     pub(super) fn new(
         engine_qp: QueuePair,
         device: &Arc<Device>,
@@ -115,7 +117,8 @@ impl VerbsLink {
         self.cm_endpoint.liveness_fd()
     }
 
-    /// Records that the peer has posted `receive_count` more receives.
+    /// Adds one send credit for each of the `receive_count` receives that the peer has newly
+    /// posted.
     pub(super) fn add_credits(&self, receive_count: u16) {
         self.state.lock().send_credits += u32::from(receive_count);
     }
@@ -276,9 +279,9 @@ impl VerbsLink {
         self.post_queued();
     }
 
-    /// Discards the work requests that have not been posted yet. If `bye` is given, queues it as
-    /// the connection's final message. Keeps `failed_operations` alive until teardown, because the
-    /// device may still access their memory.
+    /// Discards the work requests that have not been posted yet. If `bye` is given, queues that
+    /// message as the last one of the connection. Keeps `failed_operations` alive until teardown,
+    /// because the device may still access their memory.
     pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.data_queue.clear();

@@ -1,15 +1,22 @@
 //! Wire format of RDMA SENDs, and of the greeting that two ends exchange through the connection
-//! manager. This module does no I/O.
+//! manager. This module does no I/O. Integers are little-endian.
 //!
-//! ```text
-//! SEND header, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 returned credits   4..8
-//! error code   then payload
-//! greeting, 12 bytes     0..4 "10-4"   4 version   5 greeting length   6..8 initial credits
-//! 8..12 zero
-//! ```
+//! A SEND starts with an 8-byte header, which is followed by the payload:
 //!
-//! Integers are little-endian. A message longer than `FRAGMENT_BYTES` is sent as consecutive
-//! fragments.
+//! - Byte 0: kind.
+//! - Byte 1: flags (bit 0: last fragment).
+//! - Bytes 2..4: returned credits.
+//! - Bytes 4..8: error code.
+//!
+//! A greeting is 12 bytes:
+//!
+//! - Bytes 0..4: the magic string "10-4".
+//! - Byte 4: version.
+//! - Byte 5: length of the greeting.
+//! - Bytes 6..8: initial credits.
+//! - Bytes 8..12: zero.
+//!
+//! A message longer than `FRAGMENT_BYTES` is sent as consecutive fragments.
 //!
 //! Each fragment consumes one of the peer's posted receives, and so needs one flow-control credit.
 //! The same holds for each WRITE with immediate data. No credit is needed to return credits or to
@@ -41,7 +48,6 @@ pub(super) struct Header {
 pub(super) enum Kind {
     /// The payload is a fragment of a message.
     Fragment { is_last: bool },
-    /// Carries only credits.
     Credits,
     /// The connection's final SEND.
     Bye(Bye),
@@ -105,7 +111,8 @@ impl Header {
     }
 }
 
-/// The connection manager private data that each end sends in its connection request or reply.
+/// The first message from each end. It travels as private data in the connection manager's request
+/// or reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Greeting {
     /// The number of receives that the peer may consume before it gets any credits back.

@@ -73,8 +73,8 @@ pub(super) struct LocalBuffer {
 }
 
 impl WorkRequest {
-    /// Returns the number of bytes that the posting thread copies on a software device, such as
-    /// Soft-RoCE.
+    /// Returns the number of bytes that posting this request copies on a software device, such as
+    /// Soft-RoCE. Such a device does the copy on the posting thread.
     pub(super) fn bytes(&self) -> usize {
         match &self.kind {
             WorkRequestKind::Write { local, .. } | WorkRequestKind::Send { local } => {
@@ -186,8 +186,8 @@ impl DeviceQueuePair {
         return_code != 0 || attributes.qp_state == ibv_qp_state::IBV_QPS_ERR
     }
 
-    /// Moves the queue pair to the error state: no new work starts, and outstanding requests are
-    /// flushed.
+    /// Moves the queue pair to the error state. The device then starts no new work, and flushes the
+    /// outstanding requests.
     pub(super) fn move_to_error_state(&self) {
         let pointers = self.0.read();
         let Some(pointers) = pointers.as_ref() else {

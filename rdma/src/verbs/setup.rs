@@ -69,7 +69,8 @@ impl Drop for PendingConnection {
     }
 }
 
-/// Creates the queue pair for a connection manager id, and posts its receives.
+/// Creates the link and its queue pair for the connection manager id in `cm_endpoint`, and posts
+/// the link's receives.
 fn create_link(
     local_end: &LocalEnd,
     devices: &DeviceSet,
@@ -168,8 +169,8 @@ pub(crate) struct VerbsListener {
 }
 
 impl VerbsListener {
-    /// Starts listening. Before that, registers the buffer pool with the RDMA device that owns
-    /// `bind_address`, so that no peer has to wait for the registration.
+    /// Starts listening on `bind_address`. First registers the buffer pool with the RDMA device
+    /// that owns that address, so that no peer has to wait for the registration.
     pub(crate) fn bind(
         devices: Arc<DeviceSet>,
         bind_address: SocketAddr,
@@ -203,8 +204,9 @@ impl VerbsListener {
                 continue;
             };
             match cm_endpoint.next_event().await? {
-                // Migrate the new connection manager id to its own event channel now, while the
-                // listener's channel still exists.
+                // The request arrives with a new connection manager id that shares the listener's
+                // event channel. Give the id its own channel now, while the listener's channel
+                // still exists.
                 CmEvent::ConnectRequest(cm_id, Some(peer_greeting)) => {
                     match CmEndpoint::from_request(cm_id) {
                         Ok(cm_endpoint) => {
@@ -231,7 +233,8 @@ impl VerbsListener {
         }
     }
 
-    /// Waits `REBIND_INTERVAL`, then tries to listen again after the device was removed.
+    /// Waits `REBIND_INTERVAL`, then makes one attempt to listen again. Called after the RDMA
+    /// device was removed.
     ///
     /// A removal is often temporary. When a NIC recovers from an error or is reconfigured, its
     /// driver removes the device and adds a new one.

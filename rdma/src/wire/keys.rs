@@ -1,5 +1,6 @@
-//! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided WRITEs.
-//! They also encrypt the byte streams to legacy peers, which do not use TLS.
+//! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided RDMA
+//! WRITEs. They also encrypt the byte streams to legacy peers, which run an older release that does
+//! not use TLS.
 //!
 //! A *record* is a piece of data that is encrypted with its own nonce.
 

@@ -2,11 +2,11 @@
 //!
 //! Each end sends an [`EncryptionOffer`], authenticated with the cluster key. From the two offers,
 //! both ends reach the same decision on whether to encrypt. Without the cluster key, a man in the
-//! middle can neither downgrade the connection to plain text nor read encrypted traffic.
+//! middle can neither downgrade the connection to plaintext nor read encrypted traffic.
 //!
-//! The encryption keys come from [`tls`], or from [`legacy`] if the peer does not speak TLS. A TCP
-//! connection is encrypted as a [`stream`]. Shared-memory and RDMA connections encrypt each
-//! [`payload`] separately.
+//! The encryption keys come from the [`tls`] module, or from [`legacy`] if the peer runs an old
+//! release without TLS. A TCP connection is encrypted as one byte stream ([`stream`]).
+//! Shared-memory and RDMA connections encrypt each message and each WRITE separately ([`payload`]).
 
 pub(crate) mod keys;
 pub(crate) mod legacy;
@@ -85,8 +85,8 @@ impl EncryptionOffer {
         }
     }
 
-    /// Returns whether the connection must be encrypted. Both ends get the same result, because the
-    /// order of the two offers does not matter.
+    /// Returns whether the connection must be encrypted, given this end's offer and the peer's.
+    /// Both ends get the same result, because the order of the two offers does not matter.
     pub fn negotiate(self, peer_offer: Self) -> Result<bool, PlainTextRejected> {
         match (self.min(peer_offer), self.max(peer_offer)) {
             (Self::PlainText, Self::Required) => Err(PlainTextRejected),

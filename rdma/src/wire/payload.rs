@@ -1,15 +1,20 @@
 //! Payload encryption for connections with direct memory access (`shm` and `verbs`). It is used
 //! only if the application enables it with `DomainConfig::allows_payload_encryption`.
 //!
-//! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
-//! (revokes) the grant. The granted memory has no space for the authentication tag, so a message
-//! after the WRITE carries the tag in a [`WriteNotice`]. Every message has this layout (byte
-//! offsets first, sizes in parentheses):
+//! A WRITE places data in a *grant*, a memory range that the receiver has permitted the sender to
+//! access. The sender encrypts the data in its own memory before the WRITE. The receiver decrypts
+//! it after revoking the grant. The granted memory has no space for the authentication tag, so a
+//! message after the WRITE carries the tag in a [`WriteNotice`].
 //!
-//! ```text
-//! 0 kind: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
-//! 1 for a WRITE: key (8), address (8), bytes (4), tag (16)     then the message, or the immediate data (4)
-//! ```
+//! Every message starts with a kind byte, which determines what follows:
+//!
+//! - 0: an application message.
+//! - 1: a write notice, then an application message.
+//! - 2: a write notice, then 4 bytes of immediate data.
+//! - 3: only a write notice.
+//!
+//! A write notice consists of the WRITE's remote key (8 bytes), address (8), length (4) and tag
+//! (16).
 //!
 //! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs use
 //! separate [`RecordKeys`], and therefore separate nonce sequences.
@@ -180,8 +185,8 @@ impl PayloadCipher {
     }
 }
 
-/// The cipher key and nonce of one received WRITE. The receiver holds them until it has found the
-/// grant that the WRITE went to.
+/// The cipher key and nonce for decrypting one received WRITE. Once the receiver has found the
+/// grant that holds the written data, it converts this value into an `EncryptedWrite`.
 pub(crate) struct WriteDecryptionKey {
     cipher_key: Arc<LessSafeKey>,
     nonce: Nonce,
@@ -267,7 +272,7 @@ impl EncryptGuard<'_> {
         }
     }
 
-    /// Builds an encrypted message that carries a WRITE notice, a body, or both.
+    /// Builds an encrypted message that carries a write notice, a body, or both.
     pub(crate) fn encrypt_message(
         &mut self,
         notice: Option<&WriteNotice>,

@@ -65,9 +65,11 @@ enum Protocol<T, L> {
 pub struct Sealer(Protocol<tls::TlsSealer, record::Sealer>);
 
 impl Sealer {
-    /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
-    /// the input ends, or once at least `input_limit_bytes` input bytes are consumed. The limit is checked only
-    /// between records. Returns the number of input bytes consumed.
+    /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Returns the
+    /// number of input bytes consumed.
+    ///
+    /// Stops when the input ends, or once at least `input_limit_bytes` bytes are consumed. The
+    /// limit is checked only between records, so it can be exceeded.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -85,12 +87,12 @@ impl Sealer {
 pub struct Opener(Protocol<tls::TlsOpener, record::Opener>);
 
 impl Opener {
-    /// Passes the next authenticated plaintext to `consume_plaintext`, which returns how many of the bytes it
-    /// used. Returns that number, or 0 at the end of the stream.
+    /// Passes the next authenticated plaintext to `consume_plaintext`, which returns how many of
+    /// the bytes it used. Returns that number, or 0 at the end of the stream.
     ///
     /// Calls `read_ciphertext` to read ciphertext from the stream, and propagates its errors. After
-    /// `WouldBlock`, the call can be retried. A record that was modified in transit fails with
-    /// `InvalidData`.
+    /// `WouldBlock`, the call can be retried. Fails with `InvalidData` if a record was modified in
+    /// transit.
     pub fn read_with(
         &mut self,
         read_ciphertext: impl FnMut(&mut [u8]) -> io::Result<usize>,

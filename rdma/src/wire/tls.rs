@@ -3,8 +3,8 @@
 //!
 //! The connection's initiator is the TLS client. The acceptor presents an ephemeral raw public key
 //! (RFC 7250), which does not prove the acceptor's identity. Instead, each end authenticates itself
-//! with a *confirmation*, sent as its first application data. The confirmation is a MAC over keying
-//! material that is exported from the TLS session. The MAC key is the session key.
+//! with a *confirmation*, sent as its first application data. The confirmation is a MAC, keyed with
+//! the session key, over keying material that is exported from the TLS session.
 //!
 //! A man in the middle lacks the session key, so it cannot compute a confirmation. It cannot
 //! forward one either, because it has a different TLS session with each end.
@@ -35,7 +35,7 @@ use zeroize::Zeroizing;
 
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
 const TLS_RECORD_HEADER_BYTES: usize = 5;
-/// Maximum plain-text length of a record.
+/// Maximum plaintext length of a TLS record.
 const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 /// Size of one read from the stream. It fits eight full TLS records, each with 22 bytes of
 /// overhead. rustls itself would read only 4 KiB per system call.
@@ -44,8 +44,9 @@ const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES_MAX + 22);
 /// A TLS session whose peer has been authenticated by its confirmation.
 pub(crate) struct TlsSession {
     connection: Connection,
-    /// The secret exported from the TLS session. The keys for one-sided WRITEs are derived from it.
-    /// So is the channel binding, which ties client logins to this connection.
+    /// The secret exported from the TLS session. It is used to derive the keys that encrypt
+    /// one-sided RDMA WRITEs. It also yields the channel binding, a value that ties client logins
+    /// to this connection.
     pub(crate) secret: SharedSecret,
 }
 
@@ -167,7 +168,7 @@ fn feed_records_to_rustls(connection: &mut Connection, mut records: &[u8]) -> io
     connection
         .process_new_packets()
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    // rustls accepts nothing after a close_notify alert.
+    // Accepting no bytes means that the peer has sent a close_notify alert.
     if accepted_len == 0 {
         Err(io::ErrorKind::UnexpectedEof.into())
     } else {
@@ -205,8 +206,8 @@ impl TlsSealer {
             }
             let mut connection = self.0.lock();
             // This write fails only after a fatal TLS error, which `TlsOpener` has already
-            // reported. The data is then discarded, as on a broken socket. Only the TLS alert is
-            // appended to `out`.
+            // reported. The data is then discarded, as on a broken socket, and only the TLS alert
+            // for that error is appended to `out`.
             let _ = connection.writer().write_vectored(&record_slices);
             drain_pending_records_into(&mut connection, out);
             consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;
@@ -300,7 +301,7 @@ fn new_server_connection() -> Result<Connection, rustls::Error> {
 }
 
 /// Generates an Ed25519 key. Its signatures have a fixed length, so the handshake messages have the
-/// same size in every run. The deterministic simulator relies on that.
+/// same size in every run. The deterministic cluster simulator, which tests use, relies on that.
 fn generate_ephemeral_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;

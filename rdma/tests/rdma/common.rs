@@ -71,7 +71,8 @@ pub fn scale_by_slowdown(duration: Duration) -> Duration {
     duration * slowdown_factor()
 }
 
-/// Returns how often to repeat a test step: `count` divided by the slowdown factor, but at least 2.
+/// Returns how many times to repeat a test step. The result is `count` divided by the slowdown
+/// factor, but at least 2.
 pub fn scaled_repeat_count(count: u32) -> u32 {
     (count / slowdown_factor()).clamp(2, count)
 }

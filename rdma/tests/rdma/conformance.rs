@@ -2,7 +2,8 @@
 //! verbs) must pass.
 //!
 //! A *grant* lets the peer read or write one range of a buffer. *Sealing* a write grant revokes it
-//! and returns the written bytes.
+//! and returns the written bytes. *Caller memory* is allocated by the application, outside the
+//! buffer pool. The pool can *adopt* such memory, which lets connections use it in place.
 //!
 //! Providers are listed in `on_every_provider!`. Rejected operations are tested in
 //! `conformance_rejections.rs`.

@@ -1,8 +1,8 @@
 //! Conformance tests for operations that every provider (shared memory, TCP, RDMA verbs) must
 //! reject. They also check the state of both ends of the connection after a rejection.
 //!
-//! A *grant* lets the peer read or write one range of a buffer. *Sealing* a write grant revokes it
-//! and returns the written bytes.
+//! A *grant* lets the peer read or write one range of a buffer. The peer identifies the grant by an
+//! address and a remote *key*. *Sealing* a write grant revokes it and returns the written bytes.
 
 use crate::common::{
     LONG_GRANT_TTL, TestFabric, endpoint, frozen_buffer, open, pseudorandom_bytes,
@@ -470,8 +470,8 @@ async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
     panic!("a failed operation never released its source buffer");
 }
 
-/// Drops or seals a grant at varying moments during a burst of WRITEs, then allocates its memory
-/// again. No late WRITE may change the new buffer.
+/// Drops or seals a grant at varying moments during a burst of WRITEs, then allocates the grant's
+/// memory to a new buffer. No late WRITE may change that buffer.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = TestFabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[0xbb; 256 << 10]);
@@ -698,8 +698,8 @@ async fn peer_with_wrong_cluster_key_is_rejected(provider: Provider) {
         );
         assert!(!error.is_retryable());
     }
-    // Peers with the wrong cluster key never reach `accept`, so the next connection that is
-    // accepted is the one from `fabric.client`.
+    // Peers with the wrong cluster key never reach `accept`, so the listener's next connection
+    // comes from the legitimate client.
     let (client, _server) = fabric.connect().await;
     client.send(Bytes::from_static(b"ours")).await.unwrap();
 }
@@ -824,7 +824,7 @@ async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provi
                 idle_peers.push(Box::new(std::net::TcpStream::connect(address).unwrap()));
             }
             // The RDMA connection manager offers no way to open a connection and send nothing, so
-            // use peers with the wrong key instead.
+            // use peers with the wrong cluster key instead.
             _ => {
                 let other_cluster_domain = open(
                     provider,

@@ -120,7 +120,7 @@ mod verbs {
             [endpoints[0].clone(), endpoints[1].clone()]
         );
         run_shell("ip link set rxe-net98 down");
-        // Port states are polled once a second.
+        // Port states are cached for a second, so wait for the change to be noticed.
         with_step_timeout(async {
             while preferred_endpoint_for(1) != endpoints[0] {
                 tokio::time::sleep(Duration::from_millis(50)).await;

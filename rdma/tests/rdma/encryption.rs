@@ -21,9 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// - its first handshake message (48 bytes);
 /// - its proof that it knows the cluster key (32 bytes);
-/// - its `Setup` message (128 bytes).
+/// - its connection setup message (128 bytes).
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
-/// Offset within the preamble of the client's `EncryptionOffer`, a one-byte field of the `Setup`
+/// Offset within the preamble of the client's `EncryptionOffer`, a one-byte field of the setup
 /// message.
 const ENCRYPTION_OFFER_OFFSET: usize = 48 + 32 + 59;
 
@@ -91,7 +91,8 @@ impl DomainPair {
     }
 }
 
-/// Transfers `payload` by WRITE and by READ, and sends a part of it as a message in each direction.
+/// Transfers `payload` once by WRITE and once by READ. Then sends its first 10,000 bytes as a
+/// message in each direction.
 async fn exercise_all_operations(
     domains: &DomainPair,
     client_end: &Connection,
@@ -211,12 +212,13 @@ enum Attack {
     Replay,
     Drop,
     Reorder,
-    /// Clears the encryption offer in the `Setup` message, and leaves the records unchanged.
+    /// Clears the encryption offer in the setup message, and leaves the records unchanged.
     Downgrade,
 }
 
-/// Starts a proxy that tampers with the client's third record after the TLS handshake, and forwards
-/// everything else unchanged.
+/// Starts a proxy that applies `attack` to the client's third record after the TLS handshake, and
+/// forwards everything else unchanged. `Attack::Downgrade` changes the preamble instead. Returns
+/// the proxy's address.
 async fn start_tampering_proxy(server_address: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy_address = listener.local_addr().unwrap();
@@ -244,8 +246,8 @@ async fn start_tampering_proxy(server_address: SocketAddr, attack: Attack) -> So
             server_writer.write_all(&preamble[range]).await.unwrap();
         }
         let mut delayed_record = Vec::new();
-        // Records -4 to -1 set up the session. They are ClientHello, ChangeCipherSpec, Finished,
-        // and a MAC that authenticates the client.
+        // The first four records set up the TLS session, and are numbered -4 to -1 here. They are
+        // ClientHello, ChangeCipherSpec, Finished, and a MAC that authenticates the client.
         for record_number in -4.. {
             let mut record = vec![0; 5];
             if client_reader.read_exact(&mut record).await.is_err() {
@@ -349,8 +351,8 @@ async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
 }
 
 /// Over shared memory and RDMA verbs, a WRITE leaves ciphertext in the memory that the receiver has
-/// granted. The receiver decrypts it when it *seals* the grant, which also revokes the sender's
-/// write access.
+/// granted. The receiver decrypts that data when it *seals* the grant. Sealing also revokes the
+/// sender's write access.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (cluster_key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open_domain = |encryption| {

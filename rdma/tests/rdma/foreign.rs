@@ -48,7 +48,7 @@ fn opening_a_domain_without_an_rdma_device_fails() {
     }
 }
 
-/// Connects two queue pairs, and returns both ends.
+/// Creates a queue pair in each domain, connects the two, and returns them.
 async fn connect_queue_pairs(
     (local_domain, local_access): (&ForeignDomain, PeerAccess),
     (peer_domain, peer_access): (&ForeignDomain, PeerAccess),

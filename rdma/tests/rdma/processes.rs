@@ -28,8 +28,8 @@ struct ParentProcess {
 }
 
 impl ParentProcess {
-    /// Spawns a peer process, and accepts its connection. `role` selects what the peer does:
-    /// `grants`, `writes` or `receives`.
+    /// Spawns a peer process, and accepts its connection. `role` selects what the peer does, and is
+    /// one of "grants", "writes" and "receives".
     async fn spawn_peer(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let domain = open(
@@ -135,8 +135,8 @@ fn decode_remote_range(bytes: &[u8]) -> Remote {
     }
 }
 
-/// Grants the parent 1 MiB for writing and one page for reading, and sends it both remote ranges.
-/// Then waits until the connection closes or this process is killed.
+/// Grants the parent write access to 1 MiB and read access to one page, and sends both remote
+/// ranges to the parent. Then waits until the connection closes or this process is killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let buffer = domain.pool().lease(1 << 20).await.unwrap();
     let write_grant = connection
@@ -160,7 +160,8 @@ async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     connection.closed().await;
 }
 
-/// Writes to the parent's grant until the connection fails.
+/// Receives a remote range that the parent has granted, and writes to it until the connection
+/// fails.
 async fn run_writing_peer(domain: &Domain, connection: &Connection) {
     let Ok(Received::Message(message)) = connection.recv().await else {
         return;
@@ -312,8 +313,8 @@ async fn a_paused_peer_times_out(provider: Provider) {
         .post_write(source, write_range, None)
         .await
         .unwrap();
-    // The socket may have buffered the whole first write. That write still times out, because no
-    // acknowledgement arrives.
+    // On TCP, the socket may have buffered the whole first write. That write still times out,
+    // because the paused peer never acknowledges it.
     assert_eq!(
         with_step_timeout(first_write).await,
         Err(OperationError::RetryExceeded)
@@ -373,8 +374,8 @@ async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
         client.send(Bytes::from_static(b"hello")).await.unwrap();
         drop(server);
     }
-    // The margin of 100 allows for connections that are still closing, and for those of other
-    // tests.
+    // The margin of 100 allows for connections that are still closing, and for the connections of
+    // tests that run in parallel.
     wait_until("the connections' file descriptors are closed", || {
         count_open_fds() < baseline_fd_count + 100
     })

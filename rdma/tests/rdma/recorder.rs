@@ -51,8 +51,8 @@ impl RecordingProxy {
             "the payload should have passed through the recording proxy"
         );
         let payload_chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
-        // Filter by the first 3 bytes of each 8-byte window of the capture, so that most windows
-        // need no hash lookup.
+        // To save hash lookups, first check whether the first 3 bytes of a captured window match
+        // the start of any payload chunk.
         let prefix_index =
             |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut is_payload_prefix = vec![false; 1 << 24];

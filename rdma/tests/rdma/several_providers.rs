@@ -1,5 +1,5 @@
-//! Tests of a `Domain` with several providers (shared memory, TCP, RDMA verbs), whose connections
-//! share one buffer pool.
+//! Tests of a `Domain` that enables several transport providers (shared memory, TCP, RDMA verbs).
+//! All of a domain's connections share one buffer pool, whichever provider they use.
 
 use crate::common::{
     self, LONG_GRANT_TTL, POOL_BYTES, endpoint, frozen_buffer, pseudorandom_bytes, tunables,
@@ -176,8 +176,8 @@ async fn disabled_provider_is_rejected() {
     .await;
 }
 
-/// Different peers try a provider's endpoints in different orders. Each peer keeps the remaining
-/// endpoints as fallbacks.
+/// If a server has several endpoints for one provider, different clients try a different endpoint
+/// first. Each client keeps the other endpoints as fallbacks.
 #[tokio::test]
 async fn peers_rotate_over_endpoints_of_one_provider() {
     with_step_timeout(async {
@@ -241,8 +241,8 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
     .await;
 }
 
-/// This test changes the time scale of the whole process, so it must not share a process with tests
-/// that wait for a timeout. nextest runs each test in its own process.
+/// This test scales all timeouts in the process, so it must not share a process with tests that
+/// wait for a timeout. nextest runs each test in its own process.
 #[tokio::test]
 async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
     common::slowdown_factor();

@@ -14,18 +14,19 @@ use tenfour_types::xml::{
 /// A request for one page of a listing.
 #[derive(Clone, Debug, Default)]
 pub struct ListQuery {
-    /// Whether to list all versions and delete markers, or only current objects.
+    /// If true, lists all versions and delete markers. If false, lists only current objects.
     pub with_versions: bool,
     pub prefix: String,
     pub delimiter: Option<String>,
     /// The listing starts after this key, and skips all of the key's versions.
     pub start_after: Option<String>,
-    /// The previous page's [`Listing::continuation_params`]. If it is not empty, `after` is ignored.
+    /// The previous page's [`ListingPage::continuation_params`]. If it is not empty, `start_after`
+    /// is ignored.
     pub continuation_params: Vec<(&'static str, String)>,
     pub limit: u32,
-    /// Whether to send `IMPORT_HEADER`, which says that we are listing the bucket in order to
-    /// import it. If the remote is a tenfour cluster that is itself still importing that bucket, it
-    /// rejects the request.
+    /// Whether the bucket is being listed in order to import it. If so, the request carries
+    /// `IMPORT_HEADER`. A remote tenfour cluster rejects such a request while it is itself still
+    /// importing that bucket.
     pub is_for_import: bool,
 }
 
@@ -42,7 +43,7 @@ pub struct ListingPage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedVersion {
     pub key: String,
-    /// The string `null` if the listing does not include versions.
+    /// The string `null` unless `ListQuery::with_versions` was set.
     pub version_id: String,
     pub is_latest: bool,
     pub is_delete_marker: bool,

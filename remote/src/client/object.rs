@@ -17,7 +17,8 @@ pub struct ObjectHead {
     pub etag: Option<ETag>,
     /// Standard headers and user metadata.
     pub headers: Headers,
-    /// Retention, legal hold and storage class. Tags must be fetched with a separate request.
+    /// Retention, legal hold and storage class. The tags are empty until they are fetched with a
+    /// separate request.
     pub attributes: Attributes,
     pub has_tags: bool,
     /// Empty unless the request had `x-amz-checksum-mode: ENABLED`.
@@ -74,8 +75,8 @@ impl ObjectHead {
     }
 }
 
-/// Parses the value of a checksum header, which is in base64. A composite (multipart) checksum also
-/// has the suffix `-` and the part count.
+/// Parses the value of a checksum header, which is in base64. A composite (multipart) checksum ends
+/// with `-N`, where N is the part count.
 fn parse_checksum(kind: ChecksumKind, header_value: &str) -> Option<Checksum> {
     let (encoded_value, part_count) = match header_value.split_once('-') {
         Some((encoded_value, part_count_text)) => {

@@ -1,5 +1,6 @@
-//! Updates the tags and Object Lock settings of imported versions. This is needed if they changed
-//! at the import's source bucket after the version was copied.
+//! Updates the tags and Object Lock settings of imported versions. An import copies a bucket from
+//! another S3 store (the source), where these attributes may change after a version has been
+//! copied.
 
 use super::copy::{SourceObject, validated_headers};
 use super::history::SourceVersion;
@@ -63,7 +64,7 @@ pub(super) fn first_differing_attribute(
     source_attributes: &Attributes,
     local_attributes: &Attributes,
 ) -> Option<&'static str> {
-    // Some stores keep only whole seconds.
+    // Compare retention dates in whole seconds, because some S3 stores do not keep milliseconds.
     let retention_in_seconds = |attributes: &Attributes| {
         attributes
             .retention

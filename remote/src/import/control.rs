@@ -4,8 +4,10 @@
 //! An import tombstone marks a key that was deleted locally, so that the key is not copied from the
 //! source again.
 //!
-//! Two named documents in the bucket's settings control an import. It runs while `IMPORT_DOCUMENT`
-//! exists. Deletions leave tombstones while `TOMBSTONES_DOCUMENT` exists.
+//! A bucket's settings hold named text entries, called documents. Two of them control an import:
+//!
+//! - The import runs while `IMPORT_DOCUMENT` exists.
+//! - Deletions leave tombstones while `TOMBSTONES_DOCUMENT` exists.
 
 use super::copy::JOB_HEADER;
 use super::{CleanupAuthorizer, Import};
@@ -25,7 +27,8 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, Object
 /// Maximum number of attempts to remove tombstones. Each concurrent change to the cluster
 /// configuration forces another attempt.
 const CLEAR_TOMBSTONES_ATTEMPTS_MAX: usize = 100;
-/// Age at which the multipart upload of an on-demand copy counts as abandoned.
+/// A large object is copied with a multipart upload. If that upload was started for a client
+/// request, it counts as abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Selects which of the import's multipart uploads to abort.
@@ -33,8 +36,8 @@ const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 pub(super) enum UploadSelection {
     All,
     /// The uploads left by earlier runs of the background job, and any upload older than
-    /// `ABANDONED_AFTER_MS`. More recent uploads of on-demand copies are kept, because they may
-    /// still be in progress on another gateway.
+    /// `ABANDONED_AFTER_MS`. Younger uploads that were started for a client request are kept,
+    /// because they may still be in progress on another gateway.
     Abandoned,
 }
 
@@ -164,9 +167,11 @@ impl Import {
         set_bucket_document(backend, bucket_id, IMPORT_DOCUMENT, Some(settings_json)).await
     }
 
-    /// Ends the import, so that the bucket no longer uses the source, and aborts the import's
-    /// uploads. Deletions keep leaving tombstones until [`disable_tombstones`] is called. The
-    /// tombstones stop a later import from restoring deleted keys.
+    /// Ends the import, so that the bucket no longer uses the source. Also aborts the import's
+    /// multipart uploads.
+    ///
+    /// Deletions keep leaving tombstones until [`disable_tombstones`] is called. The tombstones
+    /// stop a later import from restoring deleted keys.
     pub async fn detach_from_source(&self) -> Result<(), OpError> {
         set_bucket_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
         self.abort_uploads(UploadSelection::All).await
@@ -186,9 +191,9 @@ impl Import {
             }))
     }
 
-    /// Aborts the multipart uploads left behind by interrupted copies from the source. Clients'
-    /// uploads are not affected: only the import's uploads have an imported version id in their
-    /// headers.
+    /// Aborts the multipart uploads left behind by interrupted copies from the source. The import's
+    /// uploads are recognized by the source's version id in their headers, so clients' uploads are
+    /// not affected.
     pub(super) async fn abort_uploads(&self, selection: UploadSelection) -> Result<(), OpError> {
         for group_id in self.metadata.index_groups() {
             let mut resume_after = None;

@@ -37,7 +37,7 @@ const CONCURRENT_PARTS: usize = 4;
 /// than on behalf of a client request. It is not stored with the completed object.
 pub(super) const JOB_HEADER: &str = "x-tenfour-job";
 
-/// Reads or copies one version of an object at the source.
+/// One version of an object at the source, with the client needed to read or copy it.
 pub(super) struct SourceObject<'a> {
     pub(super) import: &'a Import,
     pub(super) client: &'a RemoteClient,
@@ -74,9 +74,9 @@ impl SourceObject<'_> {
         Ok(head)
     }
 
-    /// Fetches the object's tags into `head`, which came from a HEAD response. It does so even if
-    /// that response had no `x-amz-tagging-count`, because some stores send the header only for a
-    /// GET.
+    /// Fetches the object's tags into `head`, which came from a HEAD response. The tags are
+    /// requested even if that response had no `x-amz-tagging-count`, because some stores send that
+    /// header only for a GET.
     pub(super) async fn fetch_tags_after_head(
         &self,
         head: &mut ObjectHead,
@@ -85,7 +85,7 @@ impl SourceObject<'_> {
         let result = self.fetch_tags_if_any(head).await;
         head.has_tags = !head.attributes.tags.is_empty();
         match result {
-            // The store does not support tags.
+            // These statuses mean that the source does not support tags.
             Err(error) if !had_tag_count && matches!(error.status(), Some(400 | 405 | 501)) => {
                 Ok(())
             }
@@ -136,9 +136,9 @@ impl SourceObject<'_> {
         }
     }
 
-    /// Whether the source can return the object's parts individually. Some stores ignore
-    /// `partNumber`. Others keep the multipart ETag after CopyObject, although the new object has
-    /// no parts.
+    /// Whether the source can return the object's parts individually. A multipart ETag does not
+    /// guarantee that. Some stores ignore `partNumber`. Others keep the multipart ETag after
+    /// CopyObject, although the new object has no parts.
     async fn can_read_parts(&self, part_count: u32) -> Result<bool, RemoteError> {
         if part_count == 1 || part_count > PARTS_MAX {
             return Ok(part_count == 1);
@@ -196,7 +196,7 @@ impl SourceObject<'_> {
 
     /// Returns the headers to store with the local object, and the encryption to apply to its data.
     /// The headers include the object's attributes, such as tags and retention. They also include
-    /// the version id and timestamps that it has at the source.
+    /// the object's version id and timestamps at the source.
     async fn prepare_headers_and_encryption(
         &self,
         head: &ObjectHead,
@@ -372,8 +372,8 @@ impl SourceObject<'_> {
     }
 
     /// Verifies the whole object's computed ETag and checksums against the source's. If the source
-    /// has no comparable value, reads the object a second time instead. Returns the ETag and the
-    /// checksums to store.
+    /// has no comparable value, reads the object a second time and compares the checksums of the
+    /// two reads. Returns the ETag and the checksums to store.
     async fn verify_object(
         &self,
         computed_summary: BodySummary,
@@ -536,7 +536,7 @@ fn content_length(response: &Response) -> Result<u64, RemoteError> {
     })
 }
 
-/// Fails unless the response's body has the checksum of the first read.
+/// Reads the body of a second GET of the object. Fails unless its checksum equals `first_checksum`.
 async fn compare_second_read(
     mut response: Response,
     first_checksum: &Checksum,
@@ -564,8 +564,8 @@ struct ExpectedDigests {
 }
 
 impl ExpectedDigests {
-    /// Returns the checksum algorithms to compute, which are those that the source reports. If it
-    /// reports none, returns CRC-64/NVME, the default for a PUT.
+    /// Returns the checksum algorithms to compute: those that the source reports, or CRC-64/NVME
+    /// (the default for a PUT) if it reports none.
     fn checksum_kinds(&self) -> Vec<ChecksumKind> {
         match self.checksums.is_empty() {
             true => vec![ChecksumKind::Crc64Nvme],
@@ -578,7 +578,7 @@ impl ExpectedDigests {
     }
 
     /// Compares the computed ETag and checksums with the source's, and fails on a mismatch. Returns
-    /// `(checksums to store, is_verified)`. The data is unverified if the source has no comparable
+    /// `(checksums to store, is_verified)`. `is_verified` is false if the source has no comparable
     /// ETag or checksum.
     fn check_computed_digests(
         &self,
@@ -624,7 +624,7 @@ struct Download<'a> {
     unread_chunk: Bytes,
     hashers: Option<MultiChecksumHasher>,
     pace: &'a Pace,
-    /// The source object, and the digests to check at the end of the body. It is `None` when
+    /// The source object, and the digests to verify once the whole body has been read. `None` when
     /// downloading a part, because parts are verified together after all have been copied.
     verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
     /// The actual cause of a failed download. It is kept here because the PUT sees only
@@ -656,7 +656,7 @@ impl<'a> Download<'a> {
     }
 
     /// Receives the next chunk if the current one has been consumed. At the end of the body,
-    /// `chunk` stays empty.
+    /// `unread_chunk` stays empty.
     async fn fill_chunk(&mut self) -> Result<(), SourceError> {
         while self.unread_chunk.is_empty() {
             match self.response.next_chunk().await {
@@ -704,7 +704,8 @@ impl ObjectSource for Download<'_> {
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        // Reading to the end also returns the connection to the pool.
+        // Check that the body ends here. Reading to the end also returns the connection to the
+        // pool.
         self.fill_chunk().await?;
         if !self.unread_chunk.is_empty() {
             return Err(self.record_failure(RemoteError::InvalidResponse(

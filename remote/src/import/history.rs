@@ -6,9 +6,8 @@ use crate::client::{ListQuery, ListedVersion, ListingPage, RemoteError};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
-/// Number of low bits in a version's sequence number that distinguish versions with the same
-/// timestamp. The high bits hold the timestamp in milliseconds. A key's versions sort by sequence
-/// number.
+/// A key's versions sort by sequence number. The number's high bits hold the version's timestamp in
+/// milliseconds. This many low bits distinguish versions with the same timestamp.
 const TIE_BREAK_BITS: u32 = 16;
 /// Size of the first listing page when one key is looked up. The page is small, because any entries
 /// that belong to other keys are discarded.
@@ -24,7 +23,7 @@ pub(super) struct SourceVersion {
     pub(super) size: u64,
     pub(super) etag: Option<ETag>,
     pub(super) modified_ms: u64,
-    /// Modification time of the next newer version; 0 for the newest.
+    /// Modification time of the next newer version, or 0 for the newest version.
     pub(super) replaced_ms: u64,
 }
 
@@ -38,10 +37,12 @@ pub(super) struct KeyHistory {
 impl KeyHistory {
     /// Builds a history from `listed_versions`, which must be newest first.
     ///
-    /// Each version's sequence number is derived from its timestamp. All gateways therefore compute
-    /// the same number, and a version written to the source later sorts as newer than those already
-    /// copied. Versions with equal timestamps are numbered from the oldest, so that adding a
-    /// version never changes the number of an older one.
+    /// Each version's sequence number is derived from its timestamp, so all gateways compute the
+    /// same number. It also makes a version that is written to the source later sort as newer than
+    /// those already copied.
+    ///
+    /// Versions with equal timestamps are numbered from the oldest, so that adding a version never
+    /// changes the number of an older one.
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
@@ -98,7 +99,7 @@ pub(super) struct SourcePage {
     /// Keys that this cluster cannot store, each with the reason.
     pub(super) rejected_keys: Vec<(String, ImportError)>,
     pub(super) common_prefixes: Vec<String>,
-    /// The last key or prefix that this page covers. It is `None` on the last page.
+    /// The last key or common prefix that this page covers. `None` on the last page.
     pub(super) last_entry: Option<String>,
 }
 
@@ -118,7 +119,7 @@ pub(super) struct SourceScan<'a> {
     /// The queries to run after `query`. One listing may need several (see
     /// [`split_at_directories`]).
     later_queries: std::vec::IntoIter<ListQuery>,
-    /// Keys and prefixes up to and including this one are skipped.
+    /// Keys and common prefixes up to and including this one are skipped.
     start_after: Option<String>,
     /// Versions of the last key seen. They are held back, because the next page may have more
     /// versions of that key.
@@ -140,7 +141,7 @@ impl<'a> SourceScan<'a> {
         }
     }
 
-    /// Starts a scan of all versions.
+    /// Starts a scan of all versions of all keys after `start_after`.
     pub(super) fn of_all_versions(import: &'a Import, start_after: Option<String>) -> Self {
         Self::new(
             import,
@@ -221,9 +222,10 @@ impl<'a> SourceScan<'a> {
 }
 
 impl Import {
-    /// Returns one key's history, which is empty if the source does not have the key. S3 cannot
-    /// list a single key, so this uses the key as the listing prefix. The key's own versions then
-    /// come first.
+    /// Returns one key's history, which is empty if the source does not have the key.
+    ///
+    /// S3 cannot list a single key, so this uses the key as the listing prefix. The key's own
+    /// versions then come first in the listing.
     pub(super) async fn fetch_source_history(
         &self,
         key: &ObjectKey,
@@ -263,8 +265,8 @@ impl Import {
             is_for_import: true,
             ..query.clone()
         };
-        // MinIO rejects a start marker that is outside the prefix. If the marker sorts before the
-        // prefix, drop it. If it sorts after the prefix, nothing is left to list.
+        // MinIO rejects a `start_after` key that does not begin with the prefix. If that key sorts
+        // before the prefix, drop it. If it sorts after the prefix, nothing is left to list.
         if let Some(start_marker) = query
             .start_after
             .take_if(|after| !after.starts_with(&query.prefix))
@@ -277,7 +279,8 @@ impl Import {
         if is_invalid_minio_name(&result)
             && let Some(start_marker) = query.start_after.take()
         {
-            // Retry from an earlier marker that MinIO accepts. The caller skips the extra keys.
+            // Retry with an earlier `start_after` that MinIO accepts. The caller skips the extra
+            // keys.
             let accepted_marker = truncate_at_dot_component(&start_marker);
             query.start_after =
                 (accepted_marker.len() > query.prefix.len()).then(|| accepted_marker.to_owned());
@@ -292,15 +295,14 @@ impl Import {
     }
 }
 
-/// Works around a MinIO bug by splitting a recursive listing into consecutive queries. In each
-/// query, the part of the start marker that follows the prefix contains no slash. Returns the first
-/// query, and the others in order.
+/// Works around a MinIO bug by splitting a recursive listing into consecutive queries. Returns the
+/// first query, and the others in order.
 ///
-/// The bug appears with a start marker such as `logs/5`. MinIO counts keys such as `logs-old/1`
-/// against the page size, although they precede the marker. It then silently omits that many later
-/// keys.
+/// The bug appears if `start_after` has a slash after the listing's prefix, as in `logs/5`. MinIO
+/// counts keys such as `logs-old/1` against the page size, although they precede `logs/5`. It then
+/// silently omits that many later keys.
 ///
-/// That example is split into three queries:
+/// None of the returned queries has such a slash. The example is split into three queries:
 ///
 /// 1. the rest of `logs/`;
 /// 2. the keys with the prefix `logs0` (`0` follows `/` in ASCII);
@@ -334,7 +336,7 @@ fn split_at_directories(query: ListQuery) -> (ListQuery, Vec<ListQuery>) {
     )
 }
 
-/// Whether MinIO rejected the listing's prefix or start marker, as it does for `a//b` or `../a`.
+/// Whether MinIO rejected the listing's `prefix` or `start_after`, as it does for `a//b` or `../a`.
 fn is_invalid_minio_name(result: &Result<ListingPage, RemoteError>) -> bool {
     matches!(result, Err(RemoteError::ErrorResponse { status: 400, code, .. })
         if ["XMinioInvalidObjectName", "XMinioInvalidResourceName"].contains(&code.as_str()))

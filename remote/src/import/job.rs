@@ -1,6 +1,8 @@
-//! The background job that imports a bucket from another S3 store (the source). It makes one pass
-//! over the source bucket in key order, copies each key, and checkpoints its progress. A second
-//! scan runs at the same time, and only counts the source's versions and bytes.
+//! The background job that imports a bucket from another S3 store (the source).
+//!
+//! The job makes one pass over the source bucket, with two scans that run at the same time. The
+//! copy scan copies each key, in key order. The count scan only counts the source's versions and
+//! bytes. The progress of both is checkpointed.
 //!
 //! Keys are copied concurrently, but their results are added to the progress in key order. A
 //! checkpoint therefore covers only keys that are done.
@@ -27,7 +29,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The reported copy rates are exponential moving averages. This is the weight of the newest
 /// sample.
 const RATE_SMOOTHING_FACTOR: f64 = 0.2;
-/// Maximum number of keys that may be started ahead of the oldest unfinished key.
+/// Maximum number of keys whose copy may start while an earlier key is still unfinished.
 const KEYS_AHEAD_MAX: usize = 4096;
 /// Delay before each retry of a key that failed to copy.
 const RETRY_DELAYS: [Duration; 3] = [
@@ -59,7 +61,8 @@ impl Drop for KeyCopyTask {
 
 impl Import {
     /// Continues the current pass until it is done. If the source or this cluster has an outage,
-    /// records the error in the progress and returns it. The caller then tries again later.
+    /// records the error in the import's progress and returns the error. The caller then tries
+    /// again later.
     pub async fn run_job(&self) -> Result<(), ImportError> {
         let progress = self.current_pass_progress().await?;
         if progress.copy_scan.is_done {
@@ -84,8 +87,8 @@ impl Import {
             .unwrap_or_default();
         if result.is_ok() {
             progress.copy_scan.is_done = true;
-            // Replace the counting scan's totals with those of the finished copy. But if that scan
-            // found more versions, keep its count. The import status then shows that versions
+            // Replace the count scan's totals with the copy scan's. But if the count scan found
+            // more versions, keep its version count. The import status then shows that versions
             // disappeared from the source during the pass.
             let counted_version_count = progress
                 .count_scan
@@ -322,9 +325,9 @@ impl Import {
 /// or a missing encryption key. Skipping the object would not help, since the next one would fail
 /// too.
 ///
-/// `Metadata` errors do not count, because they include rejections that affect only one object. An
-/// outage of the metadata service still interrupts the pass. It fails the next checkpoint, or the
-/// `query_key_state` call that follows each failed attempt.
+/// `OpError::Metadata` does not count, because it includes rejections that affect only one object.
+/// An outage of the metadata service still interrupts the pass, because the next checkpoint or
+/// `query_key_state` call fails.
 fn affects_all_keys(error: &OpError) -> bool {
     let is_metadata_error = matches!(
         error,

@@ -1,5 +1,5 @@
-//! Serves listings while a bucket is being imported from another S3 store (the source). It merges
-//! the source's listing with the local one.
+//! Serves listings while a bucket is being imported from another S3 store (the source). Each
+//! response merges the source's listing with the local one.
 //!
 //! The order of the reads matters:
 //!
@@ -23,13 +23,14 @@ use tenfour_types::{
     Attributes, CommandId, ConfigVersion, ETag, LeaseId, ObjectKey, VersionId, VersionRef,
 };
 
-/// After reading this many source pages, a listing responds with the entries that it has, even if
-/// they are fewer than the client asked for.
+/// Maximum number of source pages read for one response, once it has at least one entry. The
+/// response may then have fewer entries than the client asked for.
 const SOURCE_PAGES_PER_RESPONSE_MAX: usize = 4;
 /// A listing fails after reading this many source pages that contain only locally deleted keys.
 const EMPTY_SOURCE_PAGES_MAX: usize = 1000;
-/// Maximum number of source pages to search for a key that is under a common prefix and was not
-/// deleted locally. If the search reaches this limit, the prefix is listed anyway.
+/// A common prefix is listed only if a key under it has not been deleted locally. This is the
+/// maximum number of source pages to search for such a key. If the search reaches the limit, the
+/// prefix is listed anyway.
 const PREFIX_PROBE_PAGES_MAX: usize = 10;
 
 /// One page of a listing, as (cluster configuration version, entries, whether more entries follow).
@@ -333,6 +334,9 @@ fn etag_or_zero(version: &SourceVersion) -> ETag {
 
 /// Merges the local and source entries, up to the last position that both listings cover. If both
 /// list the same version, the local entry wins. Returns the entries, and whether more follow.
+///
+/// `source_end` is the last key or common prefix that `source_entries` covers. It is `None` if the
+/// source's listing is complete.
 fn merge_listings<E: MergeableEntry>(
     (local_entries, has_more_local): (Vec<E>, bool),
     (source_entries, source_end): (&[E], Option<&str>),

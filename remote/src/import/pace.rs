@@ -1,4 +1,5 @@
-//! Limits the bandwidth and the memory that an import uses to copy objects from its source.
+//! Limits the bandwidth and the memory that a bucket import uses to copy objects from another S3
+//! store.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +20,8 @@ const PROGRESS_UPDATES_PER_SECOND: u64 = 10;
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
-    /// Transfers sleep until this time. It is when the bytes received so far would have finished
-    /// arriving, had they arrived at exactly the rate limit.
+    /// Transfers sleep until this time. At exactly the rate limit, it would take until then to
+    /// receive all bytes received so far.
     throttled_until: Mutex<Instant>,
     memory_mib_permits: Semaphore,
     received_bytes: AtomicU64,
@@ -51,8 +52,8 @@ impl Pace {
 
     /// Like `throttle`, but also adds the bytes to `received_bytes`.
     pub(super) async fn throttle_and_count(&self, bytes: usize) {
-        // At a low rate limit, one chunk may take minutes. Count it in steps, so that the reported
-        // rate is steady.
+        // At a low rate limit, the wait for these bytes may take minutes. Count them in steps, so
+        // that the reported rate is steady.
         let step_bytes = self.bytes_per_second.map_or(bytes, |rate| {
             (rate / PROGRESS_UPDATES_PER_SECOND).max(1) as usize
         });

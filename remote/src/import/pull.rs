@@ -67,9 +67,9 @@ impl Import {
         Ok(())
     }
 
-    /// Pulls a key for a client's request, without the job's rate limit. Once started, the pull
-    /// continues even if `max_wait` expires or the client disconnects. The client's retry then
-    /// finds the object.
+    /// Pulls a key for a client's request, without the background job's rate limit. Once started,
+    /// the pull continues even if `max_wait` expires or the client disconnects. The client's retry
+    /// then finds the object.
     pub(super) async fn pull_on_demand(
         &self,
         history: KeyHistory,
@@ -99,8 +99,9 @@ impl Import {
         }
     }
 
-    /// Starts a pull without waiting for it. Does nothing if the key is already being pulled or too
-    /// many pulls are running. In that case, the background job copies the key later.
+    /// Starts a pull without waiting for it. Does nothing if the key is already being pulled. Also
+    /// does nothing if too many such pulls are running; the background job then copies the key
+    /// later.
     pub(super) fn pull_early(&self, history: KeyHistory, key_state: KeyImportState) {
         let is_already_being_pulled = history.versions.iter().any(|version| {
             let copy_id = self.copy_id(&history.key, version.id, false);

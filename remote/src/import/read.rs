@@ -25,7 +25,7 @@ const SMALL_OBJECT_BYTES_MAX: u64 = 1 << 20;
 const SMALL_OBJECT_COPY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Import {
-    /// Serves a read that found nothing locally. The caller must already have authorized it.
+    /// Serves a read that found nothing locally. The caller must already have authorized the read.
     ///
     /// Returns `None` if the source has nothing to add to the local bucket, for example because the
     /// object has just been copied. The caller must then repeat the local lookup.
@@ -193,11 +193,12 @@ impl Import {
     }
 
     /// Serves a metadata query that found nothing locally. The caller must already have authorized
-    /// it.
+    /// the query.
     ///
-    /// An object that was streamed from the source has the placeholder `IMPORT_SOURCE_COMMAND_ID`
-    /// in its manifest. If the query asks for the parts of such an object, this copies the object
-    /// and repeats the query. For any other query, it returns `ObjectParts(None)`.
+    /// The only query served is `ObjectParts`, for an object that was streamed from the source.
+    /// Such an object has the placeholder `IMPORT_SOURCE_COMMAND_ID` in its manifest (its metadata
+    /// record). This function copies the object, and then repeats the query. Any other query
+    /// returns `ObjectParts(None)`.
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,
@@ -239,8 +240,8 @@ fn parse_content_range(text: &str) -> Option<(u64, u64)> {
     (start < end).then_some((start, end))
 }
 
-/// The body of the source's response. Reading fails if it ends early, or if a chunk overruns the
-/// expected length.
+/// The body of the source's response. Reading fails if the body ends early, or if a chunk overruns
+/// the expected length.
 struct SourceBody {
     response: Response,
     remaining_bytes: u64,

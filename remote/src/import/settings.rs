@@ -1,5 +1,5 @@
-//! Copies a bucket's settings from the S3 store that it is imported from (the source) to this
-//! cluster. The settings are written through this cluster's S3 API, so that they get the same
+//! Copies a bucket's settings to this cluster, from the S3 store that the bucket is imported from
+//! (the source). The settings are written through this cluster's S3 API, so that they get the same
 //! validation as a client's request.
 
 use crate::client::{Method, RemoteClient, RemoteError};
@@ -14,10 +14,10 @@ use tenfour_types::{ChecksumKind, Versioning};
 /// Describes how to request a bucket setting, and how to tell whether it is configured.
 struct SettingSpec {
     subresource: &'static str,
-    /// The expected XML root element, or empty if the setting is JSON. It is checked because a
-    /// store that does not support the setting may return a bucket listing instead.
+    /// The expected XML root element, or empty if the setting is JSON. The root element is checked
+    /// because a store that does not support the setting may return a bucket listing instead.
     root_element: &'static str,
-    /// The setting counts as configured only if its XML contains this element. It is empty if no
+    /// An element that the XML must contain for the setting to count as configured. Empty if no
     /// element is required.
     required_element: &'static str,
     /// The reason why this setting is never copied, or `None` if it can be copied.
@@ -47,7 +47,7 @@ const OBJECT_LOCK_SETTING: SettingSpec = setting_spec(
     None,
 );
 /// All other settings, in the order in which they are copied. The bucket policy is last, because it
-/// may deny further changes.
+/// may deny the requests that copy the others.
 const OTHER_SETTINGS: [SettingSpec; 12] = [
     setting_spec(
         "encryption",
@@ -118,7 +118,7 @@ pub struct S3Bucket<'a> {
 }
 
 impl S3Bucket<'_> {
-    /// Returns whether versioning is enabled or suspended.
+    /// Whether versioning has ever been enabled, even if it is now suspended.
     pub async fn is_versioned(&self) -> Result<bool, RemoteError> {
         Ok(self.get_setting(&VERSIONING_SETTING).await?.is_some())
     }

@@ -30,12 +30,13 @@ pub struct ImportComparison {
     pub changed_by_clients: u64,
     pub missing: u64,
     pub different: u64,
-    /// Versions that were imported and later deleted at the source.
+    /// Versions that exist only in this cluster, because they were deleted at the source after
+    /// being imported.
     pub only_here: u64,
     /// The first `LISTED_PROBLEMS_MAX` missing or different versions.
     pub problems: Vec<VersionDiscrepancy>,
-    /// Versions that differ only in tags or Object Lock settings, and whose key a client has
-    /// changed locally. These differences are not errors.
+    /// Versions that differ only in tags or Object Lock settings, where a client has changed the
+    /// key locally. These differences are not errors.
     pub different_attributes: u64,
     /// The first `LISTED_PROBLEMS_MAX` of the versions counted in `different_attributes`.
     pub warnings: Vec<VersionDiscrepancy>,
@@ -88,8 +89,8 @@ impl Import {
             ImportComparison::default(),
             SourceScan::of_all_versions(self, None),
         );
-        // Count before the scan, so that versions imported during the scan do not inflate
-        // `only_here`.
+        // Count the local versions before the scan, so that versions imported during the scan do
+        // not inflate `only_here`.
         let imported_count = self.count_imported_versions().await?;
         loop {
             let page = scan.next_page().await?;

@@ -5,8 +5,8 @@
 //! version that can be imported. Both succeed while the source is down, as does an unconditional
 //! DELETE.
 //!
-//! A tombstone on a key stops the import from copying that key. A deferred tombstone has that
-//! effect only after a version of the key has been deleted permanently.
+//! A tombstone on a key stops the import from copying that key. A deferred tombstone is inactive at
+//! first. It takes effect when a version of the key is deleted permanently.
 
 use super::{Import, ImportError};
 use std::time::Duration;
@@ -16,8 +16,8 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_ops::{Backend, OpError};
 use tenfour_types::{ObjectKey, VersionRef, Versioning};
 
-/// How long a client's write or delete waits for the versions that it depends on to be imported. It
-/// is shorter than the read timeouts of S3 SDKs.
+/// How long a client's write or delete waits for the import of the versions that it depends on.
+/// This is shorter than the read timeouts of S3 SDKs.
 const IMPORT_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a metadata command needs before it can be committed to a bucket that is being imported.
@@ -27,8 +27,9 @@ pub enum ImportPrerequisite {
     AbsentAtSource,
     /// This version must have been imported. `None` means the current version.
     ImportedVersion(Option<VersionRef>),
-    /// Like `ImportedVersion`, but the key also gets a deferred tombstone. Here the tombstone deletes
-    /// nothing. It only records that a client has changed the key's tags or Object Lock settings.
+    /// Like `ImportedVersion`, but the key also gets a deferred tombstone. That tombstone only
+    /// records that a client has changed the key's tags or Object Lock settings. It deletes
+    /// nothing.
     VersionAndDeferredTombstone(Option<VersionRef>),
     /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,

@@ -1,10 +1,10 @@
 //! Checks whether a version in the destination bucket is the replica that an interrupted
-//! replication attempt created. If so, the caller records that version as the replica (adopts it),
-//! and does not send the original again.
+//! replication attempt created. If so, the caller records that version as the replica, and does not
+//! send the local version (the original) again.
 //!
 //! The check is needed for stores that assign their own version ids. The key's newest version in
-//! such a store may be the replica of another version, sent in the meantime. Adopting it would
-//! leave the original unreplicated.
+//! such a store may be the replica of another version, sent in the meantime. Mistaking it for this
+//! replica would leave the original unreplicated.
 
 use super::destination::DestinationBucket;
 use super::failure::ReplicationFailure;
@@ -44,7 +44,8 @@ pub(super) async fn is_replica(
     {
         return Ok(true);
     }
-    // ETags differ under encryption, and not every store keeps checksums, so compare the data.
+    // A mismatch so far proves nothing, because ETags differ under encryption and not every store
+    // keeps checksums. Compare the data.
     let (mut candidate_hash, mut original_hash) = (Md5::new(), Md5::new());
     let mut response = candidate_request(Method::GET).send().await?;
     while let Some(chunk) = response.next_chunk().await? {

@@ -21,8 +21,8 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
     retention.filter(|retention| retention.until_ms > now_ms() + RETENTION_MARGIN_MS)
 }
 
-/// Gives the replica `version_id` the `desired` attributes. `replica_head` holds the replica's
-/// current metadata.
+/// Updates the replica's tags, legal hold and retention to match `desired`. `replica_head` holds
+/// the replica's current metadata.
 pub(super) async fn update_replica_attributes(
     destination_bucket: &DestinationBucket,
     (key, version_id): (&str, &str),
@@ -61,10 +61,10 @@ pub(super) async fn update_replica_attributes(
         active_retention(&replica_head.attributes),
         active_retention(desired),
     );
-    // Some stores keep only whole seconds.
+    // Compare retention dates in whole seconds, because some stores do not keep milliseconds.
     let truncate_to_seconds = |retention: Retention| (retention.mode, retention.until_ms / 1000);
     // A store other than tenfour applies its bucket's default retention to replicas. Keep that
-    // retention if the original has none.
+    // retention if the local version has none.
     let should_keep_default_retention =
         new_retention.is_none() && !destination_bucket.keeps_version_identity();
     if old_retention.map(truncate_to_seconds) == new_retention.map(truncate_to_seconds)

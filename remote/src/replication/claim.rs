@@ -1,5 +1,6 @@
-//! A claim is a gateway's temporary, exclusive right to replicate an object version. It is stored
-//! in the version's task in the replication queue.
+//! A claim is a gateway's temporary, exclusive right to replicate an object version. The
+//! replication queue has one task for each version, and the claim is stored in that task's
+//! `attempt` field.
 //!
 //! The claim also records what another gateway needs to take over if this one is killed:
 //!
@@ -23,14 +24,13 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) struct Claim<'a> {
     source: &'a SourceBucket,
     task: &'a Task,
-    /// The claim as stored in the task. The mutex is held while a change is committed, so that
-    /// changes apply in order.
+    /// The mutex is held while a change to the claim is committed, so that changes apply in order.
     attempt: Mutex<Attempt>,
 }
 
-/// Keeps this gateway's other replication workers from working on a key. A `Claim` excludes only
-/// other gateways. Two local workers can have tasks for the same key while its metadata Raft group
-/// is being split.
+/// Keeps this gateway's other replication workers from working on a key. A `Claim` is not enough,
+/// because it excludes only other gateways. Two local workers can have tasks for the same key while
+/// the key's metadata Raft group is being split.
 pub(super) struct KeyLock<'a> {
     source: &'a SourceBucket,
     bucket_and_key: (BucketId, ObjectKey),

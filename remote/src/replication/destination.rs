@@ -16,12 +16,12 @@ use tenfour_types::xml::element_text;
 
 pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
-/// A destination bucket that had versioning enabled when it was opened.
+/// A destination bucket that had versioning enabled when `open` was called.
 pub(super) struct DestinationBucket {
     client: Arc<RemoteClient>,
     pub(super) destination: ReplicationDestination,
-    /// Identifies the bucket if it is in a tenfour cluster, which sends this value in
-    /// `FINGERPRINT_HEADER`. It is `None` for other stores.
+    /// A value that identifies the bucket, which a tenfour cluster sends in `FINGERPRINT_HEADER`.
+    /// `None` for other stores.
     fingerprint: Option<String>,
     is_minio: bool,
 }
@@ -65,7 +65,7 @@ impl DestinationBucket {
         self.is_minio && (key.starts_with('/') || key.ends_with("__XLDIR__"))
     }
 
-    /// Whether replicas keep the original's version id, modification time and ETag. Only a tenfour
+    /// Whether a replica keeps the local version's id, modification time and ETag. Only a tenfour
     /// destination supports this.
     pub(super) fn keeps_version_identity(&self) -> bool {
         self.fingerprint.is_some()

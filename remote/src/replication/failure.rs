@@ -33,8 +33,8 @@ pub(super) enum ReplicationFailure {
 
 impl ReplicationFailure {
     /// The failure to report when the destination responds with `PreconditionFailed`. Replicas are
-    /// sent without preconditions, so only another tenfour cluster responds this way. It does so if
-    /// it will never store this version.
+    /// sent without preconditions, so only another tenfour cluster responds this way. The response
+    /// means that the cluster will never store this version.
     pub(super) fn replica_rejected() -> Self {
         Self::Permanent(
             "the destination has a newer null version of the key, or has deleted the key during an import"

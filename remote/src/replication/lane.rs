@@ -38,7 +38,8 @@ pub(super) struct QueueWorker {
     source: SourceBucket,
     group_id: MetaGroupId,
     backlog: ReplicationBacklog,
-    /// The destination bucket, and the time at which its versioning status must be checked again.
+    /// The destination bucket, and when this cache entry expires. Its versioning status is then
+    /// checked again.
     cached_destination: Option<(Arc<DestinationBucket>, Instant)>,
     transfers: JoinSet<KeyTransferResult>,
     keys_in_flight: HashMap<task::Id, ObjectKey>,
@@ -121,9 +122,9 @@ impl QueueWorker {
             }
             return Ok(true);
         }
-        // Collect finished transfers only before reading the page, not after. A transfer that
-        // finishes later may have completed tasks that the page still lists. Its key must stay in
-        // `keys_in_flight`, so that those tasks are skipped below.
+        // Collect finished transfers before reading the page, and not after. A transfer that
+        // finishes after the read may have completed tasks that the page still lists. Its key must
+        // stay in `keys_in_flight`, so that those tasks are skipped below.
         while let Some(result) = self.transfers.try_join_next_with_id() {
             self.record_transfer_result(result);
         }
@@ -137,9 +138,9 @@ impl QueueWorker {
                 queue_cursor.clone(),
             )
             .await?;
-        // If the group has seen a newer configuration than `config`, the page may hold tasks for
-        // another destination or for other rules. Start over if the bucket's replication settings
-        // have changed.
+        // If the metadata group has seen a newer configuration than `config`, the page may hold
+        // tasks for another destination or for other rules. Start over if the bucket's replication
+        // settings have changed.
         if group_config_version > config.version {
             let settings = metadata.refresh_config().await?.bucket_settings(bucket_id);
             if ReplicationConfig::from_settings(&settings).as_ref() != Some(&replication_config) {
@@ -209,8 +210,8 @@ impl QueueWorker {
         match (result, key) {
             (Err(ReplicationFailure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
-                // Check the destination again before sending more, so that an outage does not cause
-                // a failed attempt for every key.
+                // Force a new check of the destination before sending more, so that an outage does
+                // not cause a failed attempt for every key.
                 self.cached_destination = None;
             }
             (Ok(()), _) => {
@@ -224,8 +225,8 @@ impl QueueWorker {
     }
 
     /// Returns the destination bucket. If the cached one has expired, opens the bucket again, which
-    /// checks its versioning. If the bucket cannot receive replicas, records the error and returns
-    /// `None`.
+    /// checks that versioning is enabled. If the bucket cannot receive replicas, records the error
+    /// and returns `None`.
     async fn open_destination(
         &mut self,
         replication_config: &ReplicationConfig,

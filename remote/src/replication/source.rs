@@ -17,13 +17,13 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, LeaseId, Manifest, MetaGroupId, ObjectKey, VersionRef};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Maximum number of versions that a gateway replicates at a time, over all its queue workers.
+/// Maximum number of versions that a gateway replicates at a time, across all buckets.
 const TRANSFERS_MAX: usize = 256;
 /// Memory budget, in MiB, for the request bodies that a gateway is sending to destinations. It
 /// stops a slow destination from tying up the memory that clients' reads need.
 const SEND_BUDGET_MIB: u32 = 96;
-/// Maximum amount of `SEND_BUDGET_MIB` that one request body reserves. However large the body is,
-/// reading it holds only a few erasure-coded stripes in memory.
+/// Maximum amount of `SEND_BUDGET_MIB` that one request body reserves. A large body needs no more,
+/// because it is streamed a few erasure-coded stripes at a time.
 const BODY_RESERVATION_MIB_MAX: u32 = 24;
 
 /// What replication needs from the gateway in which it runs.
@@ -106,7 +106,7 @@ impl SourceBucket {
     }
 
     /// Opens `size` bytes of the task's version at `offset`, decrypted if necessary. Also returns a
-    /// permit from the memory budget, which the caller must hold while reading.
+    /// permit for part of `SEND_BUDGET_MIB`, which the caller must hold while reading.
     pub(super) async fn open_decrypted_range(
         &self,
         task: &Task,

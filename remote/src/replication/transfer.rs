@@ -3,12 +3,14 @@
 //!
 //! Repeating a transfer creates no duplicate:
 //!
-//! - Another tenfour cluster stores a replica under the original's version id, at most once.
+//! - A tenfour destination stores the replica under the original's version id, at most once.
 //! - Any other store assigns its own version ids. Before the first attempt, the gateway records the
 //!   id of the key's newest version in that store (see `Claim`). A later attempt looks at the
-//!   newest version again. If it has a different id and the original's content, it is taken to be
-//!   the replica. The replica's id is stored with the original, so that later changes of tags and
-//!   Object Lock settings can be sent to it.
+//!   newest version again. If that version has a different id and the original's content, it is
+//!   taken to be the replica.
+//!
+//! An id assigned by the destination is stored with the original, so that later changes of tags and
+//! Object Lock settings can be sent to the replica.
 
 use super::adoption;
 use super::attributes::{self, active_retention};
@@ -56,7 +58,9 @@ pub(super) struct VersionTransfer<'a> {
 impl VersionTransfer<'_> {
     /// Sends the version, and records the outcome in the replication queue. `Ok` means that the
     /// task was completed, cancelled or marked as failed, so the key's next version may be sent.
-    /// The outcome applies only to the revision of the task that is in `task_view`.
+    ///
+    /// A task gets a new revision whenever the version's tags or Object Lock settings change. The
+    /// outcome applies only to the revision in `task_view`.
     pub(super) async fn replicate_and_record(&self) -> Result<(), ReplicationFailure> {
         let _permit = self.source.shared_state.transfer_permits.acquire().await;
         let _key_lock = KeyLock::try_acquire(self.source, &self.task_view.task)?;
@@ -64,8 +68,8 @@ impl VersionTransfer<'_> {
         // Cancel the task if no replication rule covers the key any more. Otherwise the version
         // would reach a destination that was never meant to have it.
         //
-        // Such a task was either queued under an earlier configuration, or queued because a client
-        // changed the attributes of a version that was replicated earlier.
+        // Such a task may have been queued under an earlier configuration. It may also have been
+        // queued because a client changed the attributes of an already replicated version.
         if !self.replication_config.key_matches_any_prefix(self.key()) {
             let change = TaskChange::Cancel { revision };
             return self.source.change_task(task, change).await;
@@ -121,8 +125,9 @@ impl VersionTransfer<'_> {
                     .await?
             {
                 return match original {
-                    // Skip the delete marker. The original is behind the newer version, so it does
-                    // not affect reads. A replica sent now would hide the newer version.
+                    // Skip the delete marker. Locally it is noncurrent, so it does not affect
+                    // reads. At the destination, it would become current and hide the newer
+                    // version.
                     OriginalVersion::DeleteMarker { .. } => Ok(None),
                     OriginalVersion::Object { .. } => Err(ReplicationFailure::Permanent(
                         "the destination already has a newer version of the key, which this one \
@@ -199,8 +204,8 @@ impl VersionTransfer<'_> {
     /// imported it from that cluster.
     ///
     /// The id `null` is ambiguous, because the destination may have a different null version.
-    /// Unless the ETags match, this returns the long form of the id, which includes the version's
-    /// sort position.
+    /// Unless the ETags of the two null versions match, this returns the id in the form of a
+    /// listing marker. That form includes the version's sort position, so it is unambiguous.
     async fn replica_id_at_tenfour(
         &self,
         original: &OriginalVersion,
@@ -226,8 +231,8 @@ impl VersionTransfer<'_> {
     }
 
     /// Whether the original's S3 version id is safe to look up at the destination. Only the id
-    /// `null` could refer to a different version there. It counts as unambiguous if the ETags
-    /// match.
+    /// `null` could refer to a different version there. It is safe if the destination's null
+    /// version has the original's ETag.
     async fn has_unambiguous_id(
         &self,
         original: &OriginalVersion,
@@ -247,8 +252,8 @@ impl VersionTransfer<'_> {
         })
     }
 
-    /// Whether this version was imported from the destination, and a newer imported version is the
-    /// newest one there.
+    /// Whether the original was imported from the destination, and the destination's newest version
+    /// is a newer one that was imported too.
     ///
     /// `has_newer_replica` misses this case. The queue learns the newer version's id at the
     /// destination only after that version's own task has run.
@@ -272,8 +277,8 @@ impl VersionTransfer<'_> {
         }
     }
 
-    /// Whether `candidate` has the content of `original`. `candidate` is a version in a store other
-    /// than tenfour.
+    /// Whether `candidate` has the content of `original`. `candidate` is a version at a destination
+    /// other than tenfour.
     async fn is_replica(
         &self,
         candidate: &ListedVersion,
@@ -319,7 +324,8 @@ impl VersionTransfer<'_> {
         })
     }
 
-    /// Updates the attributes of the replica `replica_id`. Returns false if there is no such replica.
+    /// Updates the replica's tags, retention and legal hold. Returns false if the destination has
+    /// no version with the id `replica_id`.
     async fn update_replica_if_exists(
         &self,
         replica_id: &str,

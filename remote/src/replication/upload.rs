@@ -36,7 +36,7 @@ pub(super) struct ReplicaUpload<'a> {
     pub(super) destination_bucket: &'a DestinationBucket,
     pub(super) task: &'a Task,
     pub(super) manifest: &'a Manifest,
-    /// The headers that describe the new object.
+    /// The replica's metadata, tags, Object Lock and encryption settings, as request headers.
     pub(super) headers: Vec<(String, String)>,
 }
 

@@ -2,8 +2,8 @@
 //! and [`Operation::PutMany`](super::Operation::PutMany). Each item of a batch reads or writes one
 //! object.
 //!
-//! The request states the number of items. The items follow in further messages. The gateway sends
-//! the items' results, in the same order, before its final reply.
+//! The request states only the number of items. The client sends the items in further messages. The
+//! gateway returns one result per item, in the same order, and then sends its final reply.
 //!
 //! A gateway closes the connection when it receives an unknown message type, so a client must
 //! detect batch support first. To do so, the client sends a HEAD request with [`PROBE_BUCKET_NAME`]
@@ -25,7 +25,7 @@ pub const ITEM_BYTES_PER_MESSAGE_MAX: usize = FRAME_BODY_BYTES_MAX - 32;
 pub const PUT_MANY_BYTES_MAX: usize = 1 << 20;
 /// The bucket name that a client sends to ask whether a gateway supports batches.
 pub const PROBE_BUCKET_NAME: &str = "?batches";
-/// The error code of an item that does not fit in the rest of the client's buffer.
+/// The error code for a read whose data does not fit in the rest of the client's buffer.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
 /// Returns the message of a [`BUFFER_TOO_SMALL`] error.

@@ -1,10 +1,12 @@
 //! Per-block checksums of an object that a gateway has loaded into memory. Clients read that memory
 //! with one-sided RDMA, and use the checksums to validate any range.
 //!
-//! The checksum table has one entry per block. Each entry also depends on the block's position and
-//! on a random seed, which is chosen when the object is loaded. If the gateway reuses the memory
-//! for another object, the client still holds the old seed. The new data then fails the check, even
-//! against the new object's table.
+//! The checksum table has one entry per block. An entry depends on the block's data, its position
+//! and a random seed. The gateway chooses the seed when it loads the object.
+//!
+//! The seed lets a client detect that the gateway has reused the memory for another object. The
+//! client still holds the old seed, so the new data fails the check, even against the new object's
+//! table.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
@@ -17,8 +19,8 @@ pub enum BlockChecksumKind {
     /// A running CRC-64/NVME over the object, with the seed as its initial state. A block's entry
     /// is the CRC state at the end of that block, XORed with the seed.
     ///
-    /// Consecutive blocks can therefore be checked in one pass. The check starts from the entry
-    /// before the first block, and must end at the entry of the last block.
+    /// Consecutive blocks can therefore be checked in one pass. The CRC starts from the state
+    /// stored for the preceding block, and must end at the state stored for the last block.
     Crc64,
     /// An entry is the first 16 bytes of a keyed BLAKE3 hash of its block.
     Blake3,

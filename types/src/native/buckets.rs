@@ -1,9 +1,9 @@
 //! Bucket-level requests (create, delete, list) in the native protocol.
 //!
 //! These requests reuse the object operations: an empty `Put` creates a bucket, `Delete` removes a
-//! bucket, and `List` lists the buckets. The suffix `?bucket` in the bucket field marks a request
-//! as bucket-level. `photos?bucket` addresses the bucket `photos`, and `?bucket` alone addresses
-//! all buckets visible to the user.
+//! bucket, and `List` lists the buckets. The suffix `?bucket` in the request's `bucket` field marks
+//! it as bucket-level. For example, `photos?bucket` addresses the bucket `photos`. The suffix alone
+//! addresses all buckets visible to the user.
 //!
 //! A name with this suffix is not a valid bucket name. A gateway that does not support bucket-level
 //! requests therefore responds with `InvalidBucketName` and keeps the connection open.
@@ -16,7 +16,7 @@ pub fn encode_bucket_field(bucket: &str) -> String {
     format!("{bucket}{BUCKET_REQUEST_SUFFIX}")
 }
 
-/// Returns the bucket name if `bucket_field` is the bucket field of a bucket-level request.
+/// Returns the bucket name, or `None` if `bucket_field` does not mark a bucket-level request.
 pub fn parse_bucket_field(bucket_field: &str) -> Option<&str> {
     bucket_field.strip_suffix(BUCKET_REQUEST_SUFFIX)
 }

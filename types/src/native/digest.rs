@@ -15,8 +15,8 @@ pub fn crc64_digest(crc: u64) -> [u8; 32] {
     digest
 }
 
-/// Whether `digest` holds a CRC. The two forms cannot be confused, because it is infeasible to find
-/// data whose BLAKE3 hash starts with the prefix.
+/// Whether `digest` holds a CRC, as opposed to a BLAKE3 hash. The two cannot be confused, because
+/// it is infeasible to find data whose BLAKE3 hash starts with `CRC64_PREFIX`.
 pub fn is_crc64_digest(digest: &[u8; 32]) -> bool {
     digest.starts_with(&CRC64_PREFIX)
 }

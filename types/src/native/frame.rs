@@ -1,4 +1,5 @@
-//! The header of every message after the login: a sequence number and a MAC.
+//! Frame authentication in the native protocol. After the login, each message is sent as a frame,
+//! whose header adds a sequence number and a MAC. The numbers below are byte offsets.
 //!
 //! ```text
 //!  0 magic "S3R1"   4 message bytes u32   8 sequence u64   16 MAC [32]   48 message
@@ -11,9 +12,9 @@
 //! messages in order, so an unexpected number means that an attacker replayed, reordered or dropped
 //! a message.
 //!
-//! A frame that arrives as an RDMA SEND ends with the message. A frame that the client writes into
-//! a gateway buffer (a request slot) may be followed by object data. The message contains that
-//! data's digest, so the MAC covers the data indirectly.
+//! A frame that arrives as an RDMA SEND contains no object data. A client may instead write the
+//! frame into a gateway buffer (a request slot), and append object data to it. The message then
+//! contains that data's digest, so the MAC covers the data indirectly.
 
 use crate::codec::FieldReader;
 use thiserror::Error;
@@ -99,8 +100,9 @@ impl FrameSigner {
         }
     }
 
-    /// Returns the header for the next message. Call [`FrameSigner::advance_sequence`] once the
-    /// message is sent. A message that is never sent thus leaves no gap in the sequence.
+    /// Returns the signed header for the next message, without advancing the sequence number. Call
+    /// [`FrameSigner::advance_sequence`] once the message is sent. This way, a message that is
+    /// never sent leaves no gap in the sequence.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let message_bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
         let signed_prefix = FrameHeader::signed_prefix(message_bytes, self.next_sequence);
@@ -111,7 +113,6 @@ impl FrameSigner {
         Ok(header)
     }
 
-    /// Advances the sequence number. Call after sending a message.
     pub fn advance_sequence(&mut self) {
         self.next_sequence += 1;
     }

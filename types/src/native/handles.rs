@@ -12,11 +12,12 @@ pub const NO_SUCH_HANDLE: &str = "NoSuchHandle";
 /// Error code for an object that the gateway cannot load into memory for one-sided RDMA reads. The
 /// object's handle remains usable.
 pub const ONE_SIDED_UNAVAILABLE: &str = "OneSidedUnavailable";
-/// Number of bytes that one read grant covers. A grant gives the client RDMA access to a range of
-/// the gateway's memory. A larger object needs several grants, of which the last may be shorter.
+/// Maximum number of bytes that one read grant covers. A grant gives the client RDMA access to a
+/// range of the gateway's memory. A larger object needs several grants, and only the last may be
+/// shorter.
 pub const BYTES_PER_READ_GRANT: usize = 1 << 30;
-/// Maximum size of an object that is loaded into the gateway's memory. This limit keeps the list of
-/// grants within one message.
+/// Maximum size of an object that is loaded into the gateway's memory. The limit ensures that the
+/// object's list of read grants fits into one message.
 pub const LOADED_OBJECT_BYTES_MAX: u64 = 512 << 30;
 /// Maximum number of handles in one [`super::ToClient::Withdrawn`].
 pub const WITHDRAWALS_PER_MESSAGE_MAX: usize = 1024;
@@ -33,10 +34,11 @@ pub enum HandleOperation {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LoadedObjectAccess {
     /// A memfd that holds the data followed by the checksum table. The gateway passes the memfd
-    /// over the socket of the shared-memory transport, and identifies it there by `memfd_token`.
+    /// over the socket of the shared-memory transport, labelled with `token`. `bytes` is the size
+    /// of the memfd.
     Mapped { token: u64, bytes: u64 },
-    /// RDMA read access to the data and to the checksum table, each split into consecutive ranges
-    /// of [`BYTES_PER_READ_GRANT`].
+    /// RDMA read grants for the data and for the checksum table. Each list covers its memory in
+    /// order, in ranges of [`BYTES_PER_READ_GRANT`].
     Granted {
         data: Vec<Remote>,
         table_grants: Vec<Remote>,

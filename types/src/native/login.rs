@@ -12,20 +12,23 @@
 //! secret(label) = BLAKE3 keyed with the signing key, over: transcript (32) ‖ label (ASCII)
 //! ```
 //!
-//! The labels are `client proof` and `gateway proof` for the proofs, and `client to gateway` and
-//! `gateway to client` for the session keys. Fresh nonces prevent replay, and the labels prevent
-//! reflection. The `transport` byte prevents relaying a login over another fabric provider. As with
-//! any SigV4 signature, a recorded login allows offline guessing of the secret key, so secret keys
-//! must be long and random.
+//! Four secrets are derived. The labels `client proof` and `gateway proof` yield the proofs. The
+//! labels `client to gateway` and `gateway to client` yield the session keys.
 //!
-//! A sender that supports encryption ends its nonce with `ENCRYPTION_MARKER`, much as TLS 1.3 marks
-//! its random values. Each side can thus detect a downgrade to plaintext. On an encrypted
-//! connection, a man in the middle is detected because the two sides get different channel
-//! bindings.
+//! Each greeting contains a fresh nonce, which prevents replay. The distinct labels prevent
+//! reflection. The `transport` byte prevents relaying a login from one transport (`shm`, `tcp` or
+//! `verbs`) to another. As with any SigV4 signature, a recorded login allows offline guessing of
+//! the secret key, so secret keys must be long and random.
+//!
+//! A side that supports encryption ends its nonce with `ENCRYPTION_MARKER`, so that its peer can
+//! detect a downgrade to plaintext. TLS 1.3 marks its random values in a similar way.
+//!
+//! The channel binding is a value that is unique to one encrypted connection. With a man in the
+//! middle, the two sides get different channel bindings, so the proofs do not match.
 //!
 //! The session token of temporary credentials is appended to the access key
 //! ([`format_access_key`]), so that the transcript covers the token. A gateway without token
-//! support finds no user with the combined key, and rejects the login.
+//! support treats the whole string as an unknown access key, and rejects the login.
 
 use crate::codec::FieldReader;
 use crate::{DecodeError, Wire};
@@ -54,7 +57,8 @@ const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Greeting {
     pub version: u8,
-    /// Random bytes, never reused. Capability markers may replace the first 8 and the last 8 bytes.
+    /// Random bytes, never reused. The first 8 and the last 8 bytes may be replaced with markers
+    /// that announce optional features.
     pub nonce: [u8; 32],
 }
 
@@ -270,8 +274,8 @@ impl TransportBinding {
     /// Creates the binding for a connection over the transport `provider_name` (`shm`, `tcp` or
     /// `verbs`). `channel_binding` is set if the connection is encrypted.
     ///
-    /// Returns `None` if a downgrade attack is likely. That is the case if the connection is
-    /// plaintext, although this side wants encryption and the peer supports it.
+    /// Returns `None` if the connection is plaintext although this side wants encryption and the
+    /// peer supports it. That indicates a downgrade attack.
     pub fn new(
         provider_name: &str,
         channel_binding: Option<[u8; 32]>,
@@ -299,8 +303,8 @@ impl From<u8> for TransportBinding {
 
 impl LoginSecrets {
     /// Hashes the login transcript, which consists of the greetings, the transport and
-    /// `credential_scope`. The scope is the access key, date and region. For a plaintext
-    /// connection, `transport` may be just a [`transport_code`].
+    /// `credential_scope`. `credential_scope` holds the access key, date and region, in that order.
+    /// For a plaintext connection, `transport` may be just a [`transport_code`].
     pub fn new(
         signing_key: SigningKey,
         client_greeting: &Greeting,

@@ -1,14 +1,14 @@
-//! The native S3 over RDMA protocol between an external client and a gateway. It runs over a
-//! connection of the RDMA transport layer (the fabric): verbs, shared memory or TCP.
+//! The native S3 over RDMA protocol between an external client and a gateway. It runs over any of
+//! three transports: verbs, shared memory or TCP.
 //!
 //! 1. **Greeting** ([`login::Greeting`]): nonces are exchanged as RDMA connection private data.
 //! 2. **Login** ([`login`]): both sides prove that they have the user's SigV4 signing key.
 //! 3. **Frames** ([`frame`]): every later message has a sequence number and a keyed BLAKE3 MAC.
 //! 4. **Requests** ([`request`]) and **responses** ([`response`]) are sent in these frames.
 //!
-//! The signing key is never sent. Both sides derive one session key per direction from it. Object
-//! data moves by one-sided RDMA operations. The messages carry the data's digest, so the MAC also
-//! covers the data.
+//! The signing key is never sent. From that key, both sides derive one session key per direction.
+//! Object data moves by one-sided RDMA operations. The messages carry the data's digest, so the MAC
+//! also covers the data.
 //!
 //! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O,
 //! and every decoder is a pure function of its input.
@@ -51,7 +51,7 @@ pub const SHUTTING_DOWN_MESSAGE: &str = "The gateway stops. Nothing was changed;
 /// The protocol version, which both sides send in their greetings.
 pub const VERSION: u8 = 1;
 
-/// Maximum size of a frame including its header, bytes. This is the limit of one fabric SEND.
+/// Maximum size of a frame including its header, bytes. This is the size limit of one RDMA SEND.
 pub const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of a message without the frame header, bytes.
 pub const FRAME_BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
@@ -74,13 +74,14 @@ pub const GRANTED_CHUNKS_MAX: usize = 4;
 pub const PULL_RANGES_MAX: usize = 16;
 /// Maximum number of multipart upload parts listed in one message.
 pub const PARTS_PER_MESSAGE_MAX: usize = 128;
-/// Maximum number of listing messages that the gateway may send before the client asks for more.
+/// Maximum flow control window of a listing: the number of messages that the gateway may send
+/// before the client asks for more.
 pub const LIST_WINDOW_MAX: u32 = 16;
 /// Time for the client to log in after connecting, milliseconds.
 pub const LOGIN_TIMEOUT_MS: u64 = 5000;
 /// Maximum session lifetime, milliseconds. Matches the validity of a signing key, which is one day.
 pub const SESSION_LIFETIME_MS_MAX: u64 = 24 * 3600 * 1000;
-/// Maximum length of the access key, and of the region, in a login, bytes.
+/// Maximum length of a login's access key or region, bytes.
 pub const LOGIN_FIELD_BYTES_MAX: usize = crate::limits::ACCESS_KEY_BYTES_MAX;
 /// Longest session token in a login, bytes.
 pub const SESSION_TOKEN_BYTES_MAX: usize = 12 << 10;

@@ -1,8 +1,11 @@
 //! Messages from a client to a gateway in the native RDMA protocol.
 //!
-//! To *grant* memory is to give the peer RDMA access to it. A *request slot* is a granted gateway
-//! buffer into which the client can write one request. The gateway's *greeting* is its first
-//! message on a connection, and lists the optional features that it supports.
+//! Terms:
+//!
+//! - To *grant* memory is to give the peer RDMA access to it.
+//! - A *request slot* is a granted gateway buffer into which the client can write one request.
+//! - The gateway's *greeting* is its first message on a connection. It lists the optional features
+//!   that the gateway supports.
 #![allow(clippy::large_enum_variant)] // Messages are consumed right after decoding, and never stored.
 
 use crate::direct::ChunkGrant;
@@ -30,7 +33,7 @@ pub enum ToGateway {
     /// Continues the part list of an [`Operation::CompleteUpload`].
     MoreParts {
         request_id: u32,
-        /// At most [`super::PARTS_PER_MESSAGE_MAX`].
+        /// The next parts, at most [`super::PARTS_PER_MESSAGE_MAX`] of them.
         parts: Vec<NamedPart>,
     },
     /// Allows the gateway to send more messages of a listing (flow control).
@@ -40,8 +43,8 @@ pub enum ToGateway {
         message_count: u32,
     },
     /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over
-    /// encrypted connections. Every gateway that supports connection encryption also supports this
-    /// message.
+    /// encrypted connections. It needs no separate negotiation, because every gateway that can
+    /// encrypt connections supports it.
     RequestWithKey {
         /// Unique among the connection's outstanding requests.
         request_id: u32,
@@ -59,11 +62,12 @@ pub enum ToGateway {
         request_id: u32,
         items: Vec<WriteItem>,
     },
-    /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read, in which
-    /// nodes write to the client's memory. Sent only after [`super::ToClient::DirectReads`].
+    /// A [`ToGateway::Request`] that the gateway may serve as a direct read, in which storage nodes
+    /// write to the client's memory. Sent only if the gateway has offered
+    /// [`super::ToClient::DirectReads`].
     DirectRequest { request_id: u32, request: Request },
     /// The response to [`super::ToClient::Assign`] in a direct read. Grants write access to the
-    /// client's memory for each chunk listed there. An empty list cancels the read.
+    /// client's memory for each assigned chunk. An empty list cancels the read.
     Grants {
         request_id: u32,
         grants: Vec<ChunkGrant>,
@@ -83,8 +87,8 @@ pub struct WriteItem {
     pub key: String,
     pub headers: Headers,
     pub precondition: Precondition,
-    /// The transfer mode must be `Inline`. In a batch, this means that the client writes all
-    /// bodies, concatenated, into one buffer that the gateway grants.
+    /// The transfer mode must be `Inline`, but no request slot is involved. The client concatenates
+    /// the bodies of all items in one buffer that the gateway grants.
     pub content: Content,
 }
 
@@ -187,15 +191,15 @@ pub enum Operation {
     CreateUpload {
         /// Standard headers and user metadata, with lower-case names.
         headers: Headers,
-        /// The checksum algorithm, and a flag that is true for a full-object checksum and false for
-        /// a composite one.
+        /// The checksum algorithm, and whether the checksum is full-object (`true`) or composite
+        /// (`false`).
         checksum: Option<(ChecksumKind, bool)>,
     },
     /// Stores a part.
     UploadPart {
-        /// As returned by `CreateUpload`.
+        /// The upload id that `CreateUpload` returned.
         upload: String,
-        /// From 1 to 10,000.
+        /// The part number, 1 to 10,000.
         number: u32,
         content: Content,
     },
@@ -223,8 +227,8 @@ pub enum Operation {
         read: Read,
         destination: Option<Remote>,
     },
-    /// An operation on an open object handle. Sent only if the gateway has opened a handle in this
-    /// session.
+    /// An operation on an object handle, which pins one object version for repeated reads. Sent
+    /// only after the gateway has opened a handle in this session.
     Handle(super::HandleOperation),
     /// Reads a [batch](super::batch) of objects into the client's memory, back to back. The
     /// results' digests are CRCs if the gateway's greeting offers CRC digests.
@@ -257,7 +261,7 @@ pub enum Range {
     From(u64, Option<u64>),
     /// The last N bytes of the object.
     Last(u64),
-    /// A part of a multipart object, 1 to 10,000.
+    /// One part of a multipart object, selected by its part number (1 to 10,000).
     Part(u32),
 }
 

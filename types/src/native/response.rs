@@ -13,8 +13,8 @@ pub enum ToClient {
     /// The first message after the login.
     Welcome(Welcome),
     /// Grants gateway memory for the next chunk of a PUT's body. Chunks are numbered from 0 and
-    /// filled in order. The client fills `remote` from its start, until it is full or the body
-    /// ends. The client then sends [`super::ToGateway::Written`].
+    /// filled in order. The client writes into `remote` until that buffer is full or the body ends.
+    /// The client then sends [`super::ToGateway::Written`].
     WriteHere {
         request_id: u32,
         chunk_number: u32,
@@ -31,8 +31,8 @@ pub enum ToClient {
     Reply {
         request_id: u32,
         /// Renews the client's write access to the [`RequestSlot`] in which the request arrived.
-        /// The gateway has revoked the previous access, so the client cannot reuse the slot before
-        /// this reply arrives. This provides flow control.
+        /// For flow control, the gateway revokes that access until it replies, so the client cannot
+        /// reuse the slot earlier.
         slot: Option<RequestSlot>,
         /// The transport (`shm`, `tcp` or `verbs`) over which the gateway exchanges shards with the
         /// nodes.
@@ -57,8 +57,8 @@ pub enum ToClient {
         request_id: u32,
         results: Vec<ItemResult>,
     },
-    /// Offers direct reads, in which storage nodes write to the client's memory. Precedes
-    /// `Welcome`. Sent only if the client announced support for direct reads when it connected.
+    /// Offers direct reads, in which storage nodes write to the client's memory. Sent before
+    /// `Welcome`, and only if the client announced support for direct reads when it connected.
     DirectReads(DirectReadOffer),
     /// The endpoints on which a node accepts client connections. Precedes the first `Assign` that
     /// names the node.
@@ -67,11 +67,11 @@ pub enum ToClient {
         endpoints: Vec<String>,
     },
     /// Tells the client which node (or the gateway) will write each chunk of a direct read. The
-    /// client responds with write access to each chunk ([`super::ToGateway::Grants`]).
+    /// client responds by granting write access for each chunk ([`super::ToGateway::Grants`]).
     ///
-    /// After the first `Assign`, the gateway no longer writes to the request's `destination`. If a
-    /// chunk is assigned a second time, the first node has failed, and the client must revoke that
-    /// node's access.
+    /// After the first `Assign`, the gateway no longer writes to the request's `destination`. A
+    /// chunk is assigned again if its node has failed. The client must then revoke that node's
+    /// access.
     Assign { request_id: u32, chunks: Vec<Chunk> },
     /// Reports that consecutive chunks of a direct read have been written, starting at `offset`.
     /// Holds one digest per chunk.
@@ -101,7 +101,7 @@ pub fn decode(bytes: &[u8]) -> Result<ToClient, DecodeError> {
     ToClient::from_bytes(bytes)
 }
 
-/// The connection's parameters, in addition to the protocol's fixed limits.
+/// Connection parameters that the gateway sends after the login.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Welcome {
     /// The request slots granted to the client. Each holds one request at a time.
@@ -134,8 +134,9 @@ pub enum Response {
         object: ObjectInfo,
         /// The half-open range of the object's bytes that was written to the client's memory.
         range: (u64, u64),
-        /// BLAKE3 of those bytes, or their CRC for [`super::Operation::GetCrc64`]. Zero after
-        /// a direct read, whose chunks have their own digests.
+        /// BLAKE3 hash of those bytes, or their CRC for [`super::Operation::GetCrc64`]. All zeros
+        /// after a direct read, because [`ToClient::Delivered`] has already reported a digest for
+        /// each chunk.
         digest: [u8; 32],
     },
     /// Response to a conditional GET or HEAD when the client's copy is current.
@@ -165,8 +166,8 @@ pub enum Response {
     },
     /// A multipart upload was aborted.
     Aborted,
-    /// Like `Stored`, but with the version id. Sent if the request had a [version
-    /// selector](super::VersionSelector).
+    /// Like `Stored`, but with the version id. Sent if the request's bucket name had a [version
+    /// selector](super::VersionSelector) suffix.
     VersionStored {
         etag: ETag,
         /// The checksums that were verified or computed.

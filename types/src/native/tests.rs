@@ -441,8 +441,8 @@ fn dates_match_the_calendar() {
 
 #[test]
 fn signing_key_matches_aws_example() {
-    // Uses the secret and date of the example in the AWS General Reference, for the service s3. The
-    // expected key was computed with Python's hmac.
+    // The secret and date come from the example in the AWS General Reference, but the service is
+    // `s3`. The expected key was computed with Python's `hmac` module.
     let key = SigningKey::derive_for_s3(
         "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY",
         "20150830",

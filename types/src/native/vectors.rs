@@ -127,7 +127,8 @@ fn sample_error_reply() -> ToClient {
     }
 }
 
-/// Frames `messages` with consecutive sequence numbers, using one direction's key.
+/// Signs each message as a frame, with consecutive sequence numbers. `key` is the session key of
+/// the sending direction.
 fn sign_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut signer = FrameSigner::new(key);
     let sign_frame = |message: &Vec<u8>| {

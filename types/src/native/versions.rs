@@ -13,7 +13,7 @@ const HANDLE_QUERY: &str = "handle";
 /// Selects the object versions that a request applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum VersionSelector<'a> {
-    /// Selects the current version. Has no suffix.
+    /// Selects the current version. No suffix is appended.
     #[default]
     None,
     /// Like `None`, but responses to writes include the version id, and a listing returns all
@@ -22,7 +22,7 @@ pub enum VersionSelector<'a> {
     /// The version with this id.
     Id(&'a str),
     /// Makes a `Head` request open a handle, which pins a version for repeated reads. Holds the
-    /// version id, unless the current version is meant.
+    /// version id, or `None` for the current version.
     Open(Option<&'a str>),
     /// The object version pinned by this handle. The handle must have been opened in the same
     /// session.

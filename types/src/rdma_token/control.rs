@@ -1,6 +1,7 @@
 //! Control messages that set up an RDMA connection or transfer. Used by both client and gateway.
 //!
-//! Each message is encoded in the headers of an HTTP request or response without a body.
+//! Each message is an HTTP request or response that has only headers and no body. The
+//! `/.hipobj-rc/` paths belong to `hipobj-rc-v2`, the protocol of AMD's hipObject client.
 //!
 //! | path | request | response |
 //! |---|---|---|
@@ -16,8 +17,7 @@ use super::{
 };
 use thiserror::Error;
 
-/// Maximum size of one transfer, in bytes, in `hipobj-rc-v2`. That is the protocol of AMD's
-/// hipObject client.
+/// Maximum size of one `hipobj-rc-v2` transfer, in bytes.
 pub const HIPOBJ_BYTES_MAX: u64 = (1 << 31) - 1;
 
 /// Names and values of the HTTP headers to send.
@@ -94,7 +94,7 @@ impl Connect {
 pub struct ConnectResponse {
     /// Identifies the connection or transfer in later requests.
     pub session: SessionId,
-    /// The gateway's queue pair. For a `hipobj-rc-v2` PUT, this token also describes the gateway
+    /// The gateway's queue pair. For a `hipobj-rc-v2` PUT, this field also describes the gateway
     /// memory that the client writes to.
     pub queue_pair: QueuePairToken,
     /// The gateway's initial packet sequence number.
@@ -226,9 +226,9 @@ pub struct ReadyRequest {
     pub cookie: u32,
     /// The client's queue pair number, if it was not sent in `PrepareRequest`.
     pub queue_pair_number: Option<u32>,
-    /// Address of the client's memory. Used only for a GET.
+    /// Address of the client memory that receives the data. Used only for a GET.
     pub address: u64,
-    /// Used with `address`.
+    /// The remote key (rkey) of the memory at `address`.
     pub key: u32,
 }
 

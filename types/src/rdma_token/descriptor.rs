@@ -1,5 +1,6 @@
-//! Text formats of the RDMA memory descriptors that three S3 clients send: NVIDIA's cuObject,
-//! elbencho and AMD's hipObject. Fields are hexadecimal, with the number of digits in parentheses.
+//! Text formats of the RDMA memory descriptors (tokens) that three S3 clients send: NVIDIA's
+//! cuObject, elbencho and AMD's hipObject. Fields are hexadecimal, with the number of digits in
+//! parentheses.
 //!
 //! ```text
 //! cuObject   ADDRESS(16):SIZE(8):RKEY(8):LID(4):DCTN(6):HAS_GID(1):GID(32)                    81 characters
@@ -13,8 +14,9 @@ use super::{HexDisplay, SessionId, TokenError, parse_hex, parse_hex_bytes};
 use std::fmt;
 use std::str::FromStr;
 
-/// Describes a client's memory and the dynamically connected (DC) target that gives access to that
-/// memory. Only NVIDIA (Mellanox) adapters support DC.
+/// cuObject's descriptor. It describes a client's registered memory, and the endpoint through which
+/// the memory is reached. That endpoint is a dynamically connected (DC) target. Only NVIDIA
+/// (Mellanox) adapters support DC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DcDescriptor {
     pub address: u64,
@@ -24,7 +26,7 @@ pub struct DcDescriptor {
     pub lid: u16,
     /// The DC target number (DCTN), 24 bits.
     pub dc_target_number: u32,
-    /// The port's GID, if the GID flag is set.
+    /// The port's GID, or `None` if the descriptor's `HAS_GID` field is 0.
     pub gid: Option<[u8; 16]>,
     /// Address and length of the buffer to transfer. Older clients append these two fields to the
     /// descriptor.
@@ -32,9 +34,9 @@ pub struct DcDescriptor {
 }
 
 impl DcDescriptor {
-    /// Returns the address and length of the buffer to transfer. Uses `appended_buffer` if it lies
-    /// within the registered memory, which `address` and `bytes` describe. Otherwise uses the whole
-    /// registered memory.
+    /// Returns the address and length of the buffer to transfer. The fields `address` and `bytes`
+    /// describe the client's registered memory. The result is `appended_buffer` if that lies within
+    /// the registered memory, and the whole registered memory otherwise.
     ///
     /// Returns `None` if the buffer is empty or extends beyond the address space.
     pub fn buffer(&self) -> Option<(u64, u64)> {
@@ -136,8 +138,8 @@ impl fmt::Display for DcDescriptor {
     }
 }
 
-/// Describes the memory of a client that already has a reliable connection (RC) to the gateway
-/// (elbencho's descriptor format).
+/// elbencho's descriptor. It describes the memory of a client that already has a reliable
+/// connection (RC) to the gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RcToken {
     pub session: SessionId,
@@ -203,14 +205,14 @@ pub enum QueuePairTransport {
     Rc,
 }
 
-/// The address of a queue pair, and optionally memory that is accessible through it (hipObject's
-/// descriptor format).
+/// hipObject's descriptor. It holds the address of a queue pair, and optionally describes memory
+/// that is accessible through that queue pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueuePairToken {
     pub transport: QueuePairTransport,
     pub number: u32,
     pub gid: [u8; 16],
-    /// Grants access to the memory that `address` and `bytes` describe.
+    /// The remote key (rkey) of the memory that `address` and `bytes` describe.
     pub key: u32,
     pub address: u64,
     pub bytes: u64,
@@ -224,7 +226,7 @@ impl QueuePairToken {
     /// Length of the text form.
     pub const HEX_DIGIT_COUNT: usize = 88;
 
-    /// Creates a token for an RC queue pair, without memory.
+    /// Creates a token for an RC queue pair. The token describes no memory.
     pub fn new(queue_pair_number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
         Self {
             transport: QueuePairTransport::Rc,

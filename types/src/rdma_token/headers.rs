@@ -10,18 +10,18 @@ pub const TOKEN: &str = "x-amz-rdma-token";
 pub const REPLY: &str = "x-amz-rdma-reply";
 /// Number of bytes transferred, decimal.
 pub const BYTES_TRANSFERRED: &str = "x-amz-rdma-bytes-transferred";
-/// The protocol used to negotiate a transfer.
+/// The name of the transfer negotiation protocol ([`HIPOBJ_RC_V2`]).
 pub const PROTOCOL: &str = "x-amz-rdma-protocol";
-/// Set to `unsupported` in a response with status 501, which rejects the requested protocol.
+/// Set to `unsupported` when the gateway rejects the requested protocol with status 501.
 pub const PROTOCOL_STATUS: &str = "x-amz-rdma-protocol-status";
 /// An initial packet sequence number.
 pub const PSN: &str = "x-amz-rdma-psn";
 /// A value that is sent as RDMA immediate data to signal the end of a transfer.
 pub const COOKIE: &str = "x-amz-rdma-cookie";
-/// `GET` or `PUT`.
+/// The direction of a transfer: `GET` or `PUT`.
 pub const OP: &str = "x-amz-rdma-op";
-/// `/bucket/key`, percent-encoded. A query string is appended to address a part of a multipart
-/// upload.
+/// The object to transfer, as a percent-encoded `/bucket/key`. A query string is appended to
+/// address a part of a multipart upload.
 pub const TARGET: &str = "x-amz-rdma-target";
 /// Size of a transfer in bytes, decimal.
 pub const SIZE: &str = "x-amz-rdma-size";
@@ -42,7 +42,7 @@ pub const ETAG: &str = "x-amz-rdma-etag";
 pub const CONNECT_PATH: &str = "/.s3rdma-rc/connect";
 /// Closes a connection that was set up through [`CONNECT_PATH`].
 pub const DISCONNECT_PATH: &str = "/.s3rdma-rc/disconnect";
-/// Negotiates one transfer.
+/// Prepares one transfer.
 pub const PREPARE_PATH: &str = "/.hipobj-rc/prepare";
 /// Starts a prepared transfer.
 pub const READY_PATH: &str = "/.hipobj-rc/ready";

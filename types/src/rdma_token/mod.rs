@@ -1,6 +1,6 @@
 //! Formats for moving the data of HTTP S3 requests over RDMA. A client describes its memory in the
-//! `x-amz-rdma-token` header, in a format that depends on its vendor. Some clients first set up a
-//! reliable connection (RC) with [`control`] messages.
+//! `x-amz-rdma-token` header. The format of this descriptor (or token) depends on the client's
+//! vendor. Some clients first set up a reliable connection (RC) with [`control`] messages.
 //!
 //! The formats are taken from NVIDIA's cuObject documents, NooBaa's design, AMD's hipObject and
 //! elbencho's `tools/s3rdma`. Where these sources differ, all variants are accepted.
@@ -28,7 +28,7 @@ use thiserror::Error;
 pub enum Token {
     /// cuObject's format: memory reached over the dynamically connected (DC) transport.
     Dc(DcDescriptor),
-    /// Memory reached over an established RC connection.
+    /// elbencho's format: memory reached over an established RC connection.
     Rc(RcToken),
     /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`. Any
     /// version number may follow `ofi`. The text is stored unparsed.
@@ -190,7 +190,8 @@ impl fmt::Debug for SessionId {
 pub struct Psn(u32);
 
 impl Psn {
-    /// Takes the low 24 bits of `number`, or 1 if they are zero.
+    /// Creates a sequence number from the low 24 bits of `number`. Uses 1 if those bits are all
+    /// zero.
     pub fn new(number: u32) -> Self {
         Self((number & 0xff_ffff).max(1))
     }

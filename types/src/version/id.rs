@@ -1,8 +1,8 @@
 //! Version ids. Most ids are assigned by this cluster. A *foreign* id was assigned by another S3
 //! store, and was kept when the version was imported.
 //!
-//! The `sequence` and `nonce` of an id together locate the version in its key's history. They are
-//! called the version's *position*.
+//! The pair of `sequence` and `nonce` is called the version's *position*, because it locates the
+//! version in its key's history.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -12,17 +12,19 @@ use std::str::FromStr;
 use thiserror::Error;
 
 const NULL_VERSION_ID: &str = "null";
-/// Separates an imported version's position from its foreign id in the pagination marker of a
-/// version listing.
+/// Separator in the pagination marker of a version listing. The marker of an imported version is
+/// its position, this character and its foreign id.
 const LISTING_MARKER_SEPARATOR: char = '~';
-/// This bit is set in the serialized `sequence` if a foreign id follows. To make space for the bit,
-/// `sequence` is serialized as a `u128`. When the bit is clear, postcard encodes the `u128` exactly
+/// Flag in the serialized `sequence`, set if a foreign id follows. To make space for the flag,
+/// `sequence` is serialized as a `u128`. Without the flag, postcard encodes that `u128` exactly
 /// like a `u64`, so local ids keep the encoding of earlier releases.
 const FOREIGN_FLAG: u128 = 1 << 64;
 
-/// Identifies a version of a key. Clients see a local id as 32 hexadecimal digits, and an imported
-/// version under its foreign id. A version written while versioning was not enabled (the null
-/// version) appears as `null`.
+/// Identifies a version of a key. Clients see:
+///
+/// - 32 hexadecimal digits for a locally written version;
+/// - the foreign id for an imported version;
+/// - `null` for the null version, which was written while versioning was not enabled.
 ///
 /// Invariant: newer versions compare greater, and a key has at most one null version. Imported
 /// versions sort before all locally written ones, so a client's write stays the latest version even
@@ -31,8 +33,8 @@ const FOREIGN_FLAG: u128 = 1 << 64;
 pub struct VersionId {
     /// Increases with each version of the key. Imported versions are numbered separately.
     pub sequence: u64,
-    /// Random, to make ids unguessable. The exceptions are null versions, which use 0, and all
-    /// other imported versions, which use 1.
+    /// A random value that makes the id unguessable. It is 0 for any null version, and 1 for any
+    /// other imported version.
     pub nonce: u64,
     /// The id in the store from which the version was imported.
     pub foreign_id: Option<ForeignId>,
@@ -62,8 +64,8 @@ impl VersionId {
         self.nonce == 0
     }
 
-    /// Returns a value by which a key's versions can be sorted: whether the version was written
-    /// locally, and then its `sequence`. Newer versions have a greater rank.
+    /// Returns a sort key under which newer versions of a key compare greater. The tuple holds
+    /// whether the version was written locally, and its `sequence`.
     pub const fn rank(self) -> (bool, u64) {
         (self.foreign_id.is_none(), self.sequence)
     }
@@ -161,7 +163,7 @@ impl<'de> Visitor<'de> for VersionIdVisitor {
 }
 
 /// A version id that another S3 store assigned: `null`, or 16 to 46 URL-safe characters. This
-/// format covers MinIO's UUIDs and the ids of Amazon S3 and Ceph.
+/// format covers MinIO's UUIDs and the ids of Amazon S3 and Ceph. Stored padded with zero bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ForeignId([u8; Self::BYTES_MAX]);
@@ -240,8 +242,8 @@ pub enum VersionRef {
 }
 
 impl VersionRef {
-    /// Returns the foreign id that has the same text as this reference. Even a `VersionRef::Id` may
-    /// name an imported version, because ids from another tenfour cluster look like local ids.
+    /// Interprets this reference's text as a foreign id. A `VersionRef::Id` is converted too,
+    /// because an id imported from another tenfour cluster looks like a local id.
     pub fn to_foreign_id(self) -> Option<ForeignId> {
         match self {
             Self::Null => None,

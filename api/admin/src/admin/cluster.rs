@@ -21,8 +21,8 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL_MIN: Duration = Duration::from_secs(1);
-/// Collecting an overview is expensive in large clusters. If a collection takes time T, its result
-/// is therefore cached for at least T times this factor.
+/// Collecting an overview is expensive in large clusters. The result is therefore cached for at
+/// least this multiple of the time that the collection took.
 ///
 /// Errors are not cached. Only the requests that were waiting for a failed collection receive its
 /// error.

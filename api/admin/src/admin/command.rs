@@ -23,8 +23,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-/// Maximum number of running commands. The limit applies separately to read-only and to mutating
-/// commands, so that monitoring cannot prevent an operator from making changes.
+/// Maximum number of running commands. Read-only and mutating commands each have their own limit of
+/// this size, so that monitoring cannot prevent an operator from making changes.
 const RUNNING_COMMANDS_MAX: usize = 16;
 /// Maximum number of events buffered for a slow client. The command blocks while the buffer is
 /// full.

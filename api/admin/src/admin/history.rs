@@ -124,8 +124,8 @@ impl MetricsHistory {
         }
     }
 
-    /// Adds a sample to the queue of each period. A queue always ends with the newest sample. Its
-    /// older samples are thinned out to one per chart point, up to `POINTS_PER_PERIOD`.
+    /// Adds a sample to the queue of each period. A queue always ends with the newest sample. Of
+    /// the older samples, it keeps only one per chart point, for up to `POINTS_PER_PERIOD` points.
     fn add_sample(&self, sample_number: u64, sample: &Sample) {
         for (samples, period_s) in self.0.lock().iter_mut().zip(PERIODS_S) {
             let samples_per_point = period_s / POINTS_PER_PERIOD / SAMPLE_INTERVAL.as_secs();

@@ -88,8 +88,8 @@ impl AdminState {
 /// An error response of the admin API.
 struct AdminError {
     error: ApiError,
-    /// Set if a safety check failed that the caller may override. Names the field of the request
-    /// body that overrides the check.
+    /// Set if the request failed a safety check that the caller may override. Names the field that
+    /// the caller must set in the request body to override it.
     override_field: Option<&'static str>,
 }
 

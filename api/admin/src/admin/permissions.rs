@@ -81,9 +81,9 @@ pub fn allowed_actions(
     )
 }
 
-/// The pagination cursor of a bucket listing. The cursor must not reveal the name of a bucket that
-/// is hidden from the caller. It therefore holds the last visible bucket, and the number of hidden
-/// buckets to skip after that one.
+/// The pagination cursor of a bucket listing. A bucket that the caller may not use is hidden, and
+/// the cursor must not reveal its name. The cursor therefore holds the last visible bucket, and the
+/// number of hidden buckets to skip after that one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct PageCursor {
     last_visible_bucket: Option<BucketName>,

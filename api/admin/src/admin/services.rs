@@ -9,8 +9,8 @@ use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::ReportError;
 
 /// How this gateway was deployed. The web console uses this to suggest which commands to run and
-/// which files to edit. It assumes that the cluster's other processes were deployed in the same
-/// way.
+/// which files to edit. The console assumes that the cluster's other processes were deployed in the
+/// same way.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Deployment {

@@ -2,9 +2,9 @@
 //! authentication. It also serves the S3, IAM, STS and admin APIs, which require authentication.
 //!
 //! The pages and the APIs share one origin, so that the pages need no cross-origin requests. But
-//! stored objects are then served from that origin too, and could attack the console. Their
-//! responses therefore tell the browser to sandbox them. The browser gives a sandboxed object a
-//! unique origin, and runs none of its scripts.
+//! stored objects are then served from that origin too, and a script in an object could attack the
+//! console. Each object is therefore served with headers that tell the browser to sandbox it. The
+//! browser gives a sandboxed object a unique origin, and runs none of its scripts.
 
 mod sign_in;
 
@@ -156,7 +156,7 @@ fn is_browser_request_for_root(parts: &Parts) -> bool {
 }
 
 /// Whether the browser would run the response as a script. The gateway must not serve a stored
-/// object to such a request. The content security policy cannot prevent that, because objects have
+/// object to such a request. The content security policy would not block the object, because it has
 /// the same origin as the console's own scripts.
 fn is_script_request(headers: &HeaderMap) -> bool {
     headers.get(SEC_FETCH_DEST).is_some_and(|destination| {

@@ -3,8 +3,8 @@
 //! token. The console page then exchanges the token for credentials through STS.
 //!
 //! The gateway makes no access decision during sign-in, and stores no sign-in state. When the
-//! provider redirects the browser back, the gateway derives everything that it needs from a secret
-//! in a cookie. Any gateway with the same configuration can therefore finish a sign-in that another
+//! browser returns from the provider, a secret in its cookie gives the gateway everything that it
+//! needs. Any gateway with the same configuration can therefore finish a sign-in that another
 //! gateway started.
 
 use super::{OAuthClient, PAGES_PREFIX, redirect_response};
@@ -139,8 +139,8 @@ impl SignInHandler {
                     &callback_url,
                 )
                 .await?;
-            // Put the provider's name in the URL, but not the role to assume. Anyone can craft such
-            // a URL, so the page must take the role from the provider's configuration.
+            // The URL carries the provider's name, but not the role to assume. Anyone can craft
+            // such a URL, so the page must take the role from the provider's configuration.
             let (encoded_token, encoded_provider_name) =
                 (percent_encode(&id_token), percent_encode(&provider.name));
             Ok(format!(

@@ -101,10 +101,10 @@ async fn try_commit_change(
             }
             Err(error) => return Err(error.into()),
         }
-        // The change may conflict only with itself, if an earlier attempt was committed but its
-        // response was lost. So if the change is already applied, submit it again at the new
-        // revision. That alters nothing, but the response confirms that the change is in effect on
-        // all gateways.
+        // The conflict may be with this same change, if an earlier attempt was committed but its
+        // response was lost. If the change is already applied, submit it again at the new revision.
+        // The resubmission alters nothing, but its response confirms that the change is in effect
+        // on all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);

@@ -6,8 +6,9 @@ use crate::response::{ApiError, Xml};
 const DEFAULT_PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 1000;
 
-/// Renders one page of a list. `items` yields each item with its name. Items are sorted by name,
-/// ignoring case. The `Marker` for the next page is the last name on this page, in lower case.
+/// Renders one page of a list. `items` yields each item with its name, in any order. The page is
+/// sorted by name, ignoring case. The `Marker` for the next page is the last name on this page, in
+/// lower case.
 pub fn render_page<T>(
     ctx: &CallContext<'_>,
     list_element_name: &str,

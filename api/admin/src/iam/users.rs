@@ -142,8 +142,7 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 /// Returns an empty list for an unsupported user feature, such as MFA devices. The call must
-/// succeed, because IAM tools list a user's MFA devices, certificates and so on before they delete
-/// the user.
+/// succeed, because IAM tools list these items before they delete a user.
 fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         requested_user(ctx)?;

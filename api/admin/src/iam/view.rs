@@ -15,8 +15,8 @@ use tenfour_ops::now_ms;
 const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// Only this many of a call's tags become `aws:RequestTag` condition keys. Ignoring the rest is
-/// safe, because every operation rejects a call that has more tags.
+/// Maximum number of a call's tags that become `aws:RequestTag` condition keys. Ignoring the rest
+/// is safe, because every operation rejects a call that has more tags.
 const REQUEST_TAGS_MAX: usize = 50;
 
 /// Random values and a timestamp for entities that an operation creates. Generated once per call,

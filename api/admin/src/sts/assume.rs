@@ -67,10 +67,9 @@ pub struct RoleSessionRequest<'a> {
     session_name: &'a str,
     pub tags: SessionTags,
     pub source_identity: Option<String>,
-    /// Condition keys that the new session inherits from the caller:
-    ///
-    /// - from a caller's session, its transitive tags and its source identity;
-    /// - from a web identity token, the token's claims.
+    /// Condition keys that the new session inherits from the caller. If the caller is in a session,
+    /// these are that session's transitive tags and source identity. If the caller presents a web
+    /// identity token, they are the token's claims.
     pub inherited_condition_keys: Vec<(String, String)>,
 }
 

@@ -16,7 +16,7 @@ const TAGS_MAX: usize = 50;
 /// Prefix of the condition keys for session tags.
 pub const PRINCIPAL_TAG_PREFIX: &str = "aws:PrincipalTag/";
 /// Condition key for the source identity, which names the original caller. When a session assumes a
-/// role, the new (chained) session always inherits this key.
+/// role, the new session always inherits this key.
 pub const SOURCE_IDENTITY_KEY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.
@@ -135,7 +135,7 @@ impl SessionTags {
         .check_limits()
     }
 
-    /// Returns the tags unchanged if they are within AWS's limits.
+    /// Checks the tags against AWS's rules, and returns them unchanged if they are valid.
     pub fn check_limits(self) -> Result<Self, ApiError> {
         let validation_failure =
             |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
@@ -230,8 +230,8 @@ impl SessionTags {
     }
 }
 
-/// Returns the condition keys that a chained session inherits: the source identity and the
-/// transitive tags.
+/// Returns the condition keys that a session passes on when it assumes a role: the source identity
+/// and the transitive tags.
 pub fn inherited_condition_keys(
     session_condition_keys: &[(String, String)],
 ) -> Vec<(String, String)> {

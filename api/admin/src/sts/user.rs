@@ -117,8 +117,8 @@ pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, 
         &condition_keys,
     ) {
         // The caller's policies do not allow this action. As an exception, a user that can own
-        // buckets needs no explicit `Allow`, provided that it passes session policies. This lets
-        // the user delegate some of its own permissions.
+        // buckets needs no explicit `Allow`, provided that the call includes session policies. This
+        // lets the user delegate some of its own permissions.
         //
         // Such a user could pick a federated user name to which some policy grants access. Mark the
         // name as unauthorized, so that those grants do not apply to the session.

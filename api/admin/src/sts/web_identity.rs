@@ -21,8 +21,8 @@ use tenfour_ops::requester::iam_directory;
 const TAGS_CLAIM: &str = "https://aws.amazon.com/tags";
 /// Claim that carries the source identity.
 const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
-/// Claims that describe the token itself, and are not copied to condition keys.
-/// `claims_to_condition_keys` derives the audience keys from `aud` and `azp` separately.
+/// Claims that describe the token itself, and are not copied to condition keys. The audience claims
+/// `aud` and `azp` do yield condition keys, but `claims_to_condition_keys` handles them separately.
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.

@@ -164,7 +164,7 @@ impl AuditLog {
         })
     }
 
-    /// Logs one line per element of `entries`, each of which describes one object that the request
+    /// Logs one line per element of `entries`. Each entry describes one object that the request
     /// touched. Only the first line includes the request's byte counts. If `entries` is empty, logs
     /// `request_record` alone.
     pub fn write_entries(&self, request_record: &AuditRecord<'_>, entries: &[AuditEntry]) {

@@ -16,8 +16,9 @@ const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 pub(super) struct AuditQueue {
     pending_lines: Mutex<PendingLines>,
     /// Set with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even if
-    /// they exceed the queue's capacity. That can happen, because one multi-object delete can
-    /// produce 1,000 lines. Only the rejection of new requests then bounds the queue.
+    /// they exceed the queue's capacity. They can exceed it, because one multi-object delete can
+    /// produce 1,000 lines. The queue still stays bounded, because the gateway stops admitting new
+    /// requests.
     is_lossless: bool,
     writer_wakeup: Notify,
     /// Whether the last write to the audit target (file, syslog or webhook) failed.

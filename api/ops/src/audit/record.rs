@@ -59,8 +59,8 @@ pub struct AuditRecord<'a> {
     /// Time from the arrival of the request to the last byte of the response.
     pub duration: Duration,
     pub user_agent: Option<&'a str>,
-    /// Whether the request was rejected because the audit log was unavailable. When the queue fills
-    /// up, such lines are dropped before the lines of served requests.
+    /// Whether the request was rejected because the audit log was unavailable. When the queue of
+    /// unwritten lines fills up, the lines of such requests are dropped first.
     pub is_rejected_because_log_unavailable: bool,
 }
 

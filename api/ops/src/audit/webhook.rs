@@ -17,7 +17,7 @@ use tenfour_outbound::events::{SecretToken, SendError};
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// The result of writing audit lines to a file, syslog server or webhook. A write may handle only
-/// the first few lines. Each variant holds their total length in bytes.
+/// the first few lines. Each variant holds the total length of the handled lines, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Written(usize),
@@ -27,8 +27,8 @@ pub(super) enum WriteOutcome {
 
 pub(super) struct WebhookSink {
     webhook: Webhook,
-    /// Size limit of the next batch. A rejected batch lowers it to half of that batch's size. Each
-    /// accepted batch raises it a little.
+    /// Size limit of the next batch. After a rejection, the limit drops to half the size of the
+    /// rejected batch. Each accepted batch raises it a little.
     batch_bytes_limit: usize,
 }
 

@@ -104,7 +104,7 @@ pub(super) struct AuditWriter {
     sink: AuditSink,
     queue: Arc<AuditQueue>,
     last_warning_at: Option<Instant>,
-    /// Value of `AuditQueue::lines_dropped` at the time of the last warning.
+    /// Value of `AuditQueue::lines_dropped` when dropped lines were last reported.
     dropped_lines_at_last_warning: u64,
 }
 

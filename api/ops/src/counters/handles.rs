@@ -1,7 +1,8 @@
 //! Counters for object handles, and for objects loaded into gateway memory.
 //!
-//! A client of the native RDMA protocol opens a handle to read an object repeatedly. The gateway
-//! can also load a copy of the object into memory, which the client then reads with one-sided RDMA.
+//! In the native RDMA protocol, a client opens a handle to read an object repeatedly. The gateway
+//! can also load a copy of the object into its memory. The client then reads that copy with
+//! one-sided RDMA.
 
 use std::sync::atomic::AtomicU64;
 

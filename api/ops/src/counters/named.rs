@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, eviction is attempted only once per this many lookups of unknown names
-/// (misses). Eviction is too slow to run on every request.
+/// A miss is a lookup of a name that has no counter. While the map is full, eviction is attempted
+/// once per this many misses. Eviction is too slow to run on every miss.
 const MISSES_PER_EVICTION_ATTEMPT: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
@@ -35,9 +35,10 @@ impl<T> Default for NamedCounters<T> {
 }
 
 impl<T: Default> NamedCounters<T> {
-    /// Returns the counter for `name`, creating it if necessary. If the map already has
-    /// `max_counters` entries, may evict the names for which `should_keep` returns false. Returns
-    /// `None` if the map stays full.
+    /// Returns the counter for `name`, creating it if necessary.
+    ///
+    /// If the map already has `max_counters` entries, this may evict the names for which
+    /// `should_keep` returns false. Returns `None` if the map is still full.
     pub fn get_or_insert(
         &self,
         name: &str,

@@ -155,7 +155,7 @@ impl MetricsOperation {
     }
 }
 
-/// Returns the operation that a query parameter selects in a bucket request.
+/// Returns the operation selected by a query parameter of a bucket request, if any.
 fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<MetricsOperation> {
     Some(match parameter_name {
         "uploads" => MetricsOperation::ListMultipartUploads,
@@ -189,7 +189,7 @@ fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<Me
     })
 }
 
-/// Returns the operation that a query parameter selects in an object request.
+/// Returns the operation selected by a query parameter of an object request, if any.
 fn object_subresource_operation(
     method: &str,
     parameter_name: &str,

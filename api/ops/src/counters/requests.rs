@@ -114,9 +114,10 @@ impl RequestCounters {
         self.max_tracked_buckets.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of a bucket, which must exist, and creates them if necessary. If too
-    /// many buckets have counters, tries to evict those for which `bucket_exists` returns false.
-    /// Returns `None` if that frees no space.
+    /// Returns a bucket's counters, creating them if necessary. The bucket must exist.
+    ///
+    /// If the limit on tracked buckets is reached, this tries to evict the buckets for which
+    /// `bucket_exists` returns false. Returns `None` if none is evicted.
     pub fn ensure_bucket_counters(
         &self,
         bucket_name: &str,
@@ -129,8 +130,8 @@ impl RequestCounters {
         )
     }
 
-    /// Records a request. `describe_request` is called only if the request is among the slowest. It
-    /// supplies the request's id, path and arrival time for the slow request log.
+    /// Records a completed request. `describe_request` supplies the request's id, path and arrival
+    /// time for the slow request log. It is called only if the request is among the slowest.
     pub fn record(
         &self,
         request: &CompletedRequest<'_>,

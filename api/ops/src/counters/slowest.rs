@@ -40,8 +40,9 @@ pub struct SlowRequest {
 
 #[derive(Debug, Default)]
 pub struct SlowRequestLog {
-    /// Requests that take no longer than this are not recorded. It is the duration of the fastest
-    /// request kept in the current window, or 0 while that window is not full.
+    /// A request is recorded only if it takes longer than this. The threshold is 0 until the
+    /// current window is full. After that, it is the duration of the fastest request kept in the
+    /// window.
     threshold_micros: AtomicU64,
     /// End of the current one-minute window, in milliseconds since [`CLOCK_START`].
     window_end_ms: AtomicU64,

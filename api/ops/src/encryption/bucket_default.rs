@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::{BucketName, Level};
 
-/// Key under which the default encryption rule is stored in a bucket's settings.
+/// Name of the document in a bucket's settings that holds the default encryption rule.
 pub const DOCUMENT_NAME: &str = "encryption";
 
 /// The lowest cluster feature level at which all gateways enforce
@@ -24,8 +24,8 @@ pub struct DefaultEncryptionRule {
     pub key_id: Option<String>,
     /// S3's `BucketKeyEnabled` setting.
     pub bucket_key: bool,
-    /// Whether writes with SSE-C are denied; `None` if the configuration has no
-    /// `BlockedEncryptionTypes`.
+    /// Whether writes with a customer-provided key (SSE-C) are denied. `None` if the bucket's
+    /// encryption configuration has no `BlockedEncryptionTypes` element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocks_customer_keys: Option<bool>,
 }

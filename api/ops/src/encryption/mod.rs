@@ -1,10 +1,13 @@
 //! Server-side encryption. Each object is encrypted with its own data key. The data key is stored
-//! wrapped (encrypted) by the cluster's key (SSE-S3), by a key that the client names (SSE-KMS), or
-//! by a key that the client sends with each request (SSE-C).
+//! wrapped, that is, encrypted by one of these keys:
 //!
-//! [`WriteEncryption`] holds a write's data key in both forms. The plaintext key encrypts the data
-//! before erasure coding. The wrapped key is stored with the object. All parts of a multipart
-//! upload share one data key.
+//! - SSE-S3: the cluster's key.
+//! - SSE-KMS: a key that the client names.
+//! - SSE-C: a key that the client sends with each request.
+//!
+//! [`WriteEncryption`] holds a write's data key in both plaintext and wrapped form. The plaintext
+//! key encrypts the data before erasure coding. The wrapped key is stored with the object. All
+//! parts of a multipart upload share one data key.
 //!
 //! Invariants:
 //!
@@ -34,7 +37,7 @@ use tenfour_kms::{CustomerKey, EncryptionRequest, KeyError};
 use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
 
-/// A gateway's encryption settings, apart from its keys.
+/// A gateway's encryption options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EncryptionSettings {
     /// Use SSE-S3 when neither the request nor the bucket specifies encryption.
@@ -95,8 +98,9 @@ impl WriteEncryption {
         Self::with_new_data_key(backend, bucket_name, None).await
     }
 
-    /// Like `for_bucket_default`, but for an object that is copied from another S3 store. If the
-    /// original is encrypted and the bucket has no default encryption, uses SSE-S3.
+    /// Like `for_bucket_default`, but for an object that is copied from another S3 store. Uses
+    /// SSE-S3 if the original object is encrypted and the destination bucket has no default
+    /// encryption.
     pub async fn for_copy_from_remote(
         backend: &dyn Backend,
         bucket_name: &BucketName,
@@ -219,9 +223,11 @@ impl WriteEncryption {
         }
     }
 
-    /// Prepares to complete a multipart upload that is encrypted with `encryption`. Runs the same
-    /// key checks as `for_part`, because the object would be unreadable if its key had become
-    /// unusable. Skips the checks for SSE-C, because a completion request carries no customer key.
+    /// Prepares to complete a multipart upload that is encrypted with `encryption`.
+    ///
+    /// Runs the same key checks as `for_part`, so that no unreadable object is created with a key
+    /// that has become unusable. For SSE-C, the checks are skipped, because a completion request
+    /// carries no customer key.
     pub async fn for_completion(
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -252,7 +258,7 @@ impl WriteEncryption {
         })
     }
 
-    /// Records the encryption in the headers of the new object or upload.
+    /// Adds the encryption parameters to the headers that are stored with the new object or upload.
     pub fn add_to_headers(&self, headers: &mut Headers) {
         if let Some((_, encryption)) = &self.data_key_and_params {
             attributes::set_encryption_header(headers, encryption);
@@ -388,9 +394,10 @@ pub enum ReadScope {
     Data,
 }
 
-/// Checks that the requester may read `scope` of an encrypted object. That can require SSE-KMS key
-/// permissions or the right SSE-C key. For `ReadScope::Data`, also unwraps the data key and passes
-/// it to the object's body stream.
+/// Checks that the requester may read the part of `object` that `scope` selects. An encrypted
+/// object may require SSE-KMS key permissions or the correct SSE-C key.
+///
+/// For `ReadScope::Data`, also unwraps the data key and passes it to the object's body stream.
 pub async fn unlock_for_read(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -458,8 +465,8 @@ pub async fn check_checksum_access(
     Ok(())
 }
 
-/// Whether the requester may still decrypt an object. This requires permission to use the object's
-/// SSE-KMS key, and that the key is not known to be unusable. Uses only cached state.
+/// Whether the requester may still decrypt an object. The requester needs permission to use the
+/// object's SSE-KMS key, and the key must not be known to be unusable. Uses only cached state.
 pub fn may_decrypt(
     backend: &dyn Backend,
     access_request: &AccessRequest,

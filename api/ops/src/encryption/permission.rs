@@ -1,6 +1,6 @@
-//! Authorizes the use of SSE-KMS keys. If a key is marked as restricted in the cluster's keyring,
-//! using it requires `kms:` permissions in addition to the S3 permissions, as with AWS KMS. Other
-//! keys need no extra permission.
+//! Authorizes the use of SSE-KMS keys. A key can be marked as restricted in the cluster's keyring.
+//! As with AWS KMS, using a restricted key requires `kms:` permissions in addition to the S3
+//! permissions. Other keys need no extra permission.
 
 use crate::requester::{AccessRequest, Requester};
 use crate::transfer::AccessError;
@@ -71,8 +71,8 @@ fn check_key_permissions(
     }
 }
 
-/// A write's authorization to use an SSE-KMS key. It is rechecked against each newer configuration
-/// until the write commits.
+/// A write's authorization to use an SSE-KMS key. Until the write commits, the authorization is
+/// rechecked whenever the cluster configuration is refreshed.
 pub(super) struct KeyAuthorization {
     pub(super) key_manager: Arc<KeyManager>,
     pub(super) requester: Requester,

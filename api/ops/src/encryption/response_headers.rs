@@ -11,8 +11,8 @@ use tenfour_types::{Encryption, EncryptionKind};
 
 pub type ResponseHeader = (&'static str, String);
 
-/// Returns the encryption headers that every response about an object includes. `customer_key` is
-/// the SSE-C key that the request supplied, if any. Its MD5 is returned in one of the headers.
+/// Returns the encryption headers for any response about an object. If the request supplied an
+/// SSE-C key (`customer_key`), the headers include that key's MD5.
 pub fn for_object(
     encryption: Option<&Encryption>,
     customer_key: Option<&CustomerKey>,

@@ -47,8 +47,8 @@ impl ObjectSource for SourceWithDataKey<'_> {
         self.data_key.map(|(key, _)| key)
     }
 
-    /// True for SSE-KMS and SSE-C. With these, the ETag must not be the MD5 of the plaintext. Such
-    /// an ETag would let someone without the key confirm a guess of the contents.
+    /// True for SSE-KMS and SSE-C, where the ETag must not be the MD5 of the plaintext. Someone
+    /// without the key could use that MD5 to confirm a guess of the contents.
     fn needs_random_etag(&self) -> bool {
         self.data_key
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)

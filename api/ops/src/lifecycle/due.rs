@@ -1,6 +1,5 @@
 //! Computes when lifecycle rules expire an object. As in S3, expiry times are rounded up to the
-//! next midnight UTC. Functions take the length of a day as a parameter, so that tests can shorten
-//! it.
+//! next midnight UTC. The length of a day is a parameter, so that tests can shorten it.
 
 use super::{Filter, LifecycleConfig, Rule};
 use std::time::Duration;

@@ -13,7 +13,7 @@ pub use walk::{ExpiredEntry, ExpiryScan};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Key under which the lifecycle configuration is stored in a bucket's settings.
+/// Name of the document in a bucket's settings that holds the lifecycle configuration.
 pub const DOCUMENT_NAME: &str = "lifecycle";
 /// The length of a day in lifecycle rules. Only tests use a different length.
 pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
@@ -23,7 +23,7 @@ pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
 pub struct LifecycleConfig {
     /// The rules, in the order in which the configuration lists them.
     pub rules: Vec<Rule>,
-    /// The client's setting for the minimum object size of storage class transitions. It has no
+    /// The minimum object size for storage class transitions, as set by the client. It has no
     /// effect, and is stored only so that it can be returned to the client.
     #[serde(default)]
     pub transition_minimum: Option<String>,
@@ -135,8 +135,8 @@ impl LifecycleConfig {
             .map(|rule| rule.filter.prefix.clone().unwrap_or_default())
             .collect();
         prefixes.sort_unstable();
-        // Drop each prefix that a shorter one covers. After sorting, it follows that shorter
-        // prefix.
+        // Drop each prefix that starts with a shorter prefix in the list. Sorting has placed the
+        // shorter one first.
         prefixes.dedup_by(|next, previous| next.starts_with(previous.as_str()));
         prefixes
     }

@@ -20,13 +20,13 @@ pub enum ExpiredEntry {
 #[derive(Default)]
 pub struct ExpiryScan {
     current_key: String,
-    /// Modification time of the last version processed. The next (older) version of the same key
-    /// became noncurrent at this time.
+    /// Modification time of the previous version in the listing. That is when the next older
+    /// version of the same key became noncurrent.
     successor_modified_ms: u64,
     /// Number of noncurrent versions of the key seen so far.
     noncurrent_count: u32,
-    /// The current key's latest version, if it is a delete marker that is due to expire. The marker
-    /// expires only if the key has no other version.
+    /// A delete marker that is the latest version of `current_key` and is due to expire. It expires
+    /// only if the key turns out to have no other version.
     pending_delete_marker: Option<VersionEntry>,
 }
 
@@ -68,8 +68,9 @@ impl ExpiryScan {
             }
         } else {
             self.pending_delete_marker = None;
-            // `replaced_ms` is not recorded for delete markers, nor for versions whose successor
-            // was deleted. In those cases, use the modification time of the next newer version.
+            // `replaced_ms` is when the version became noncurrent. It is not recorded for delete
+            // markers, or for versions whose successor was deleted. In those cases, use the
+            // modification time of the next newer version.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
             let has_expired = is_due(lifecycle.noncurrent_version_expiry(
@@ -87,8 +88,10 @@ impl ExpiryScan {
     }
 
     /// Finishes the current key. Returns the key's delete marker if it has expired and is the key's
-    /// only version. `process_entry` calls this whenever the key changes. The caller must call it
-    /// at the end of the listing.
+    /// only version.
+    ///
+    /// `process_entry` calls this whenever the key changes. Call it once more at the end of the
+    /// listing.
     pub fn finish_key(&mut self) -> Option<ExpiredEntry> {
         self.pending_delete_marker
             .take()

@@ -1,6 +1,6 @@
 //! Bucket replication: stores the configuration, and selects the changes to replicate. The metadata
-//! service queues the selected changes, and the crate `tenfour-remote` sends them to the
-//! destination. [`replica`] is the receiving side.
+//! service queues the selected changes, and the `tenfour-remote` crate sends them to the
+//! destination. The [`replica`] module is the receiving side.
 //!
 //! A *remote* is another S3 store for which the operator has configured credentials. A *replica* is
 //! the copy of an object version at the destination.
@@ -72,19 +72,21 @@ pub struct Rule {
 /// A bucket's replication configuration, as stored in its settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationConfig {
-    /// Flattened, because `remote` must be at the top level of the JSON. Other code reads it there
-    /// to find out which buckets use a remote.
+    /// Flattened, because other code reads `remote` from the top level of the JSON to find the
+    /// buckets that use a remote.
     #[serde(flatten)]
     pub destination: ReplicationDestination,
     /// Highest priority first.
     pub rules: Vec<Rule>,
-    /// The document that GetBucketReplication returns.
+    /// The XML document that GetBucketReplication returns.
     pub xml: String,
-    /// Identifies the scan that queues the bucket's existing versions. A new id starts a new scan.
-    /// Do not rename this JSON field: the crate `tenfour-report` also reads it.
+    /// Identifies the background scan that queues the bucket's existing versions for replication.
+    /// Changing the id starts a new scan.
+    ///
+    /// Do not rename this JSON field: the `tenfour-report` crate also reads it.
     scan_id: u64,
-    /// Set when an operator requests a resync. Every rule then also selects the versions that
-    /// existed before the rule.
+    /// Set when an operator requests a resync, which queues existing versions again. Every rule
+    /// then also selects versions that are older than the rule.
     is_resync: bool,
 }
 
@@ -153,16 +155,16 @@ impl ReplicationConfig {
         ExistingVersionScan {
             id: self.scan_id,
             filters: enabled_rules(&self.rules).map(to_filter).collect(),
-            // Replicas that this bucket has received are queued only by a resync. Otherwise,
-            // reversing the direction of replication would send them back, and restore versions
-            // that had been deleted at the original source.
+            // Only a resync queues the replicas that this bucket has received. Otherwise, reversing
+            // the direction of replication would send them back to their source. That would restore
+            // versions that had been deleted there.
             includes_replicas: self.is_resync,
         }
     }
 
-    /// Returns the rule that replicates a version. Only the first enabled rule whose prefix and
-    /// tags match is considered. Returns `None` if that rule excludes this kind of version, such as
-    /// a delete marker.
+    /// Returns the first enabled rule whose prefix and tags match the version. Returns `None` if no
+    /// rule matches, or if the matching rule excludes this kind of version (for example, delete
+    /// markers).
     pub fn rule_for(&self, key: &str, attributes: &Attributes) -> Option<&Rule> {
         enabled_rules(&self.rules)
             .find(|rule| rule.filter.matches(key, attributes))
@@ -188,19 +190,19 @@ fn new_scan_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Applies the bucket's replication rules to a command that may add a version. Sets the new version
-/// id's `sequence`, which orders a key's versions, to the current time. If a rule selects the
-/// version, marks it as pending replication.
+/// Applies the bucket's replication rules to a command that may add a version. If a rule selects
+/// the new version, marks it as pending replication. Also sets the `sequence` in the new version's
+/// id to the current time. The `sequence` orders a key's versions.
 ///
-/// If `settings` are stale, the metadata service rejects the command. A new rule therefore cannot
+/// The metadata service rejects the command if `settings` are stale. A new rule therefore cannot
 /// miss a version.
 pub fn apply_replication_rules(
     mut command: IndexCommand,
     settings: &BucketSettings,
     feature_level: Level,
 ) -> IndexCommand {
-    // Do not skip buckets whose versioning is suspended. Concurrent updates can leave such a bucket
-    // with a replication configuration.
+    // Skip only buckets whose versioning is off, not suspended. After concurrent settings updates,
+    // a bucket can have both suspended versioning and a replication configuration.
     if settings.versioning == Versioning::Off || feature_level < REMOTE_STORES_LEVEL {
         return command;
     }
@@ -223,9 +225,9 @@ pub fn apply_replication_rules(
             marker_params,
             ..
         } => (key, marker_params, None),
-        // This version is either imported from another store, or a replica. Queue an imported
-        // version as if a client had written it. Do not queue a replica, which already has a
-        // replication status.
+        // This version was either imported from another store or received as a replica. Queue an
+        // imported version as if a client had written it. Do not queue a replica. Only replicas
+        // already have a replication status.
         IndexCommand::InsertCopiedVersion {
             key,
             manifest,
@@ -242,10 +244,10 @@ pub fn apply_replication_rules(
         }
         _ => return command,
     };
-    // A replica keeps its original's version id, and the id's `sequence` determines which version
-    // is current. Use the time as `sequence` instead of the Raft log index, because log indexes
-    // cannot be compared between clusters. With log indexes, an old version that is replicated
-    // after a failover could hide a newer write.
+    // Use the time as `sequence`, instead of the default Raft log index. A replica keeps its
+    // original's version id, so `sequence` values from two clusters are compared to decide which
+    // version is current. Log indexes of different clusters are not comparable. After a failover,
+    // an old replicated version could then hide a newer write.
     new_version.attributes.id.sequence = now_ms();
     let Some(config) = ReplicationConfig::from_settings(settings) else {
         return command;
@@ -261,9 +263,8 @@ pub fn apply_replication_rules(
         ReplicationStatus::Pending.write_to(&mut manifest.headers);
     }
     match command {
-        // As in S3, delete markers that lifecycle rules create are not replicated. They can be
-        // recognized by their `Version` precondition, which no other request for a delete marker
-        // uses.
+        // As in S3, do not replicate delete markers created by lifecycle rules. Those are the only
+        // delete markers that are requested with a `Version` precondition.
         IndexCommand::DeleteVersion {
             bucket,
             key,

@@ -1,10 +1,11 @@
 //! The receiving side of replication between two tenfour clusters.
 //!
-//! A *replica* is the copy of an object version (the *original*) from the source cluster. It is
-//! written by an ordinary PutObject, CreateMultipartUpload or DeleteObject request. Extra headers
-//! carry the original's version id, modification time and ETag. Their names start with `x-amz-`, so
-//! the signature must cover them. If the key already has that version, the request is rejected with
-//! `PreconditionFailed`.
+//! A *replica* is the copy of an object version (the *original*) from the source cluster. The
+//! source writes it with an ordinary PutObject, CreateMultipartUpload or DeleteObject request. If
+//! the key already has that version, the request is rejected with `PreconditionFailed`.
+//!
+//! Extra headers carry the original's identity: its version id, modification time and ETag. The
+//! header names start with `x-amz-`, so the request's signature must cover them.
 
 use super::DOCUMENT_NAME;
 use crate::conditions::parse_etag;
@@ -18,15 +19,15 @@ use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
 use tenfour_types::level::REMOTE_STORES_LEVEL;
 use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
 
-/// Carries the version id, formatted like a pagination marker of ListObjectVersions. Unlike the
-/// plain id, that format also says where a null or imported version sorts among the key's versions.
+/// Carries the version id in the format of ListObjectVersions' `VersionIdMarker`. Unlike the plain
+/// id, that format also encodes the position of a null or imported version among the key's
+/// versions.
 const VERSION_ID_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
 const MODIFIED_MS_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
 /// Response header of GetBucketVersioning that holds the [`bucket_fingerprint`]. Its presence tells
-/// the source cluster that this bucket accepts replicas and keeps their original version id,
-/// modification time and ETag.
+/// the source cluster that this bucket accepts replicas and preserves their identity.
 pub const FINGERPRINT_HEADER: &str = "x-tenfour-bucket";
 
 const PRECONDITION_HEADERS: [&str; 4] = [
@@ -39,13 +40,13 @@ const PRECONDITION_HEADERS: [&str; 4] = [
 /// The end of the year 9999, after which dates cannot be formatted.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
-/// Returns a string that distinguishes a bucket from the buckets of other clusters, regardless of
-/// the address used to reach it.
+/// Returns a string that identifies a bucket across clusters. It does not depend on the address
+/// through which the bucket is reached.
 pub fn bucket_fingerprint(bucket: &Bucket) -> String {
     format!("{}-{}-{}", bucket.name, bucket.id.0, bucket.created_ms)
 }
 
-/// Returns the request headers that carry a version's id, time and ETag to the destination.
+/// Returns the request headers that carry a version's identity to the destination.
 pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)> {
     let mut headers = vec![
         (VERSION_ID_HEADER, identity.id.to_listing_marker()),
@@ -55,7 +56,7 @@ pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)
     headers
 }
 
-/// The original version's id, time and ETag, parsed from a replication request.
+/// The original version's identity, parsed from a replication request.
 #[derive(Clone, Debug)]
 pub struct ReplicaIdentity(VersionIdentity);
 
@@ -72,8 +73,8 @@ impl ReplicaIdentity {
             Rejection::new("InvalidArgument", message)
         };
         let id = match version_id_text.and_then(|text| text.parse().ok()) {
-            // Limit the id's `sequence`, which orders a key's versions. Later writes of the key
-            // must be able to use higher values.
+            // The id's `sequence` orders a key's versions. Cap it, so that later writes of the key
+            // can still use higher values.
             Some(VersionRef::Id(id)) if id.foreign_id.is_some() || id.sequence <= TIME_MS_MAX => id,
             _ => return Err(invalid_header_error(VERSION_ID_HEADER)),
         };
@@ -91,8 +92,8 @@ impl ReplicaIdentity {
         })))
     }
 
-    /// Returns the IAM action that a replication request needs in addition to its S3 operation's
-    /// actions.
+    /// Returns the extra IAM action that a replication request needs, in addition to those of its
+    /// S3 operation. Fails if the request is not valid as a replication request.
     pub fn required_action(
         operation_name: &str,
         has_version_id: bool,

@@ -26,7 +26,7 @@ use tenfour_types::{Attributes, BucketName};
 /// A request to be authorized, for a bucket or for an object in it.
 ///
 /// A request that lists no IAM actions is allowed only for the bucket's owner and root. An
-/// operation whose actions were never specified therefore fails closed.
+/// operation therefore fails closed if its code never sets the actions.
 #[derive(Clone)]
 pub struct AccessRequest {
     requester: Requester,
@@ -50,7 +50,8 @@ struct AccessDetails {
     /// Lower-case prefixes of the condition keys that must not be taken from the request's headers.
     ignored_condition_key_prefixes: &'static [&'static str],
     object_state: ObjectState,
-    /// Canonical id of the principal that initiated the request's multipart upload.
+    /// Canonical id of the principal that initiated the multipart upload, if the request is about
+    /// one.
     upload_initiator_id: Option<String>,
     /// Another request that has to be allowed as well.
     prerequisite: Option<AccessRequest>,
@@ -99,8 +100,8 @@ impl AccessRequest {
         }
     }
 
-    /// Returns a copy that gets its own line in the audit log. Used when one request accesses
-    /// several objects, for each additional object.
+    /// Returns a copy that gets its own entry in the audit log. A request that accesses several
+    /// objects uses one such copy for each additional object.
     pub fn with_separate_audit_entry(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(request_context) = &mut request.requester.request_context {
@@ -109,9 +110,10 @@ impl AccessRequest {
         request
     }
 
-    /// Records that the request failed with the S3 error `code`. If the first recorded decision is
-    /// missing or concerns another resource, adds a denial for this request's resource, so that the
-    /// audit log names it.
+    /// Records that the request failed with the S3 error `code`.
+    ///
+    /// The audit log names the resource of the first recorded verdict. If there is no verdict, or
+    /// it concerns another resource, this also records a denial for this request's resource.
     pub fn record_failure(&self, code: &str) {
         let Some(request_context) = self.requester.request_context() else {
             return;
@@ -153,9 +155,9 @@ impl AccessRequest {
         }
     }
 
-    /// Returns a request with the same requester and bucket, for `actions` on the object `key`, or
-    /// on the bucket if `key` is `None`. Does not keep this request's extra condition keys, object
-    /// attributes or prerequisite.
+    /// Returns a request with the same requester and bucket, but for `actions`. Its resource is the
+    /// object `key`, or the bucket if `key` is `None`. This request's extra condition keys, object
+    /// attributes and prerequisite are not kept.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
         let resource = self.resource_arn(key.as_deref());
@@ -208,8 +210,10 @@ impl AccessRequest {
     }
 
     /// Like [`Self::with_condition_keys`], but first drops the existing condition keys that start
-    /// with one of the lower-case `ignored_condition_key_prefixes`. Otherwise a client could satisfy a policy
-    /// condition with a header that the operation ignores.
+    /// with one of `ignored_condition_key_prefixes`. The prefixes must be in lower case.
+    ///
+    /// This keeps a client from satisfying a policy condition with a header that the operation
+    /// ignores.
     pub fn with_replaced_condition_keys(
         &self,
         ignored_condition_key_prefixes: &'static [&'static str],
@@ -233,7 +237,8 @@ impl AccessRequest {
         })
     }
 
-    /// Returns a copy with the canonical id of the multipart upload's initiator.
+    /// Returns a copy that records the canonical id of the principal that initiated the multipart
+    /// upload.
     pub fn with_upload_initiator(&self, upload_initiator_id: Option<String>) -> Self {
         self.with_details(AccessDetails {
             upload_initiator_id,
@@ -269,8 +274,8 @@ impl AccessRequest {
         matches!(self.details.object_state, ObjectState::Absent)
     }
 
-    /// Returns whether the object has changed since it was looked up for this request, given its
-    /// current `attributes`. Returns `false` if it was never looked up.
+    /// Returns whether the object's current `attributes` differ from those attached to this
+    /// request. Returns `false` if the object was never looked up.
     pub fn is_stale_for(&self, attributes: &Attributes) -> bool {
         match &self.details.object_state {
             ObjectState::Unknown => false,
@@ -586,8 +591,8 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
-    /// Returns the name by which the gateway groups waiting requests, to share its resources fairly
-    /// among users. Temporary credentials count as their user or role, so that opening more
+    /// Returns the name of the user that this request counts against when the gateway shares
+    /// resources fairly among users. A session counts as its user or role, so that opening more
     /// sessions does not increase a user's share.
     fn fair_queue_name(&self) -> &str {
         match self
@@ -651,9 +656,9 @@ impl Authorize for AccessRequest {
     }
 }
 
-/// Authorizes the internal lookup of an object whose attributes are needed to authorize a request.
-/// It checks the credentials and the bucket, but no policies or ACLs. The lookup's result must
-/// therefore not reach the client before the request itself is authorized.
+/// Authorizes the gateway's own lookup of an object's attributes, when a request's authorization
+/// depends on them. It checks the credentials and the bucket, but no policies or ACLs. The lookup's
+/// result must therefore not reach the client before the request itself is authorized.
 pub struct LookupAuthorizer<'a>(pub &'a AccessRequest);
 
 impl LookupAuthorizer<'_> {

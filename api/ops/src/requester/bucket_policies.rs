@@ -27,8 +27,9 @@ pub struct PublicAccessBlock {
 }
 
 impl PublicAccessBlock {
-    /// Reads the public access block from a bucket's settings. A new bucket has no such document,
-    /// which turns all four flags on. Deleting the block turns them all off.
+    /// Reads the public access block from a bucket's settings. A new bucket has no stored block,
+    /// and all four flags are then on. Deleting the block stores an empty document, which turns all
+    /// flags off.
     pub fn from_settings(settings: &BucketSettings) -> Self {
         let document = settings.documents.get(PUBLIC_ACCESS_DOCUMENT);
         // A substring match suffices, since the gateway writes this document in a fixed format.

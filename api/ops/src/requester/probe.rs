@@ -1,9 +1,8 @@
-//! Determines which actions a requester may perform, so that the console offers only those. A probe
-//! is a trial authorization: it uses the same code as a real request, but grants no access and is
-//! not audited.
+//! Determines which actions a requester may perform, so that the web console offers only those.
+//! Each action is tested with a probe, which is a trial authorization. A probe uses the same code
+//! as a real request, but grants no access and is not audited.
 //!
-//! A probe has no request headers and no object tags, so the condition keys that come from headers
-//! or tags are absent.
+//! A probe has no request headers or object tags, so it lacks the condition keys derived from them.
 
 use super::bucket_policies::ParsedBucketPolicy;
 use super::{ActionOnResource, Requester, applicable_identity_policies};
@@ -15,7 +14,8 @@ use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::Attributes;
 
 const ARN_PREFIX: &str = "arn:aws:s3:::";
-/// Maximum number of candidate key prefixes that `granted_prefixes` examines in one bucket.
+/// Maximum number of candidate key prefixes that `prefixes_with_extra_access` examines in one
+/// bucket.
 const CANDIDATE_PREFIXES_MAX: usize = 200;
 
 /// The web console shows a key prefix as a folder if any of these actions is allowed on it.
@@ -60,8 +60,8 @@ pub struct PermissionProbe<'a> {
     config: &'a Config,
     requester: Requester,
     identity: Arc<Identity>,
-    /// The fixed leading parts of the resource ARNs in the requester's identity policies and
-    /// session policies. `ARN_PREFIX` is stripped, so each starts with a bucket name.
+    /// The literal prefixes, before any wildcard, of the resource ARNs in the requester's identity
+    /// and session policies. `ARN_PREFIX` is stripped, so each starts with a bucket name.
     identity_resource_prefixes: Vec<String>,
 }
 
@@ -111,8 +111,8 @@ impl<'a> PermissionProbe<'a> {
             .collect()
     }
 
-    /// Returns which of `s3:CreateBucket` and `s3:PutObject` the requester may perform on at least
-    /// one bucket. Bucket policies and ACLs are not considered.
+    /// Returns those of `s3:CreateBucket` and `s3:PutObject` that the requester may perform on at
+    /// least one bucket. Bucket policies and ACLs are not considered.
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
         let is_allowed = |action: &str, is_object_action: bool| {
             let resource_patterns =
@@ -191,9 +191,9 @@ impl<'a> PermissionProbe<'a> {
         BROWSING_ACTIONS.map(|action| self.is_action_allowed(bucket, action, prefix, None))
     }
 
-    /// Returns the prefixes below `parent_prefix` where the requester gains a list, read or write
-    /// permission, such as a user's home directory. A prefix nested inside another result is left
-    /// out.
+    /// Returns the prefixes below `parent_prefix` where the requester has a list, read or write
+    /// permission that it lacks on `parent_prefix`. An example is a user's home directory. A prefix
+    /// nested inside another result is left out.
     pub fn prefixes_with_extra_access(&self, bucket: &Bucket, parent_prefix: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
         let parsed_policy =
@@ -222,8 +222,8 @@ impl<'a> PermissionProbe<'a> {
         }
         let parent_permissions = self.browsing_permissions(bucket, parent_prefix);
         for prefix in candidate_prefixes.into_iter().take(CANDIDATE_PREFIXES_MAX) {
-            // Do not reveal a prefix that gives this requester no extra permission: the bucket
-            // policy may name it in a statement about another user.
+            // Do not reveal a prefix that gives this requester no extra permission. It may come
+            // from a bucket policy statement about another user.
             let adds_permission = || {
                 let mut permissions = self
                     .browsing_permissions(bucket, prefix)

@@ -1,5 +1,5 @@
-//! The stored form of a bucket policy: its text, then a NUL, then a JSON object. That object holds
-//! the unique ids of the IAM users and roles (principals) that the policy names.
+//! The stored form of a bucket policy: the policy text, a NUL byte, and a JSON object. The object
+//! holds the unique ids of the IAM users and roles (principals) that the policy names.
 //!
 //! The text and the ids share one document so that they change atomically. A NUL cannot occur in
 //! the text, which is JSON.
@@ -50,8 +50,8 @@ impl<'a> StoredPolicy<'a> {
         format!("{}\0{}", self.text, serde_json::json!(self.principal_ids))
     }
 
-    /// Parses the policy. Skips the validation that new policies get, because a release with
-    /// different validation rules may have stored this one.
+    /// Parses the policy without the validation that applies to new policies. Another release may
+    /// have stored it under different validation rules.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.principal_ids))
     }

@@ -52,8 +52,8 @@ impl AuditTrail {
     /// was made under an older cluster configuration.
     pub fn record_verdict(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
-        // Drop verdicts with an empty action. They are left by an earlier attempt to authorize this
-        // request, which was denied before any action was evaluated.
+        // Drop verdicts with an empty action. Such a verdict comes from an earlier authorization
+        // attempt that was denied before any action was evaluated.
         verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
         let has_same_action_and_resource = |recorded_verdict: &&mut Verdict| {
             recorded_verdict.action == verdict.action
@@ -116,8 +116,8 @@ impl AuditTrail {
         })
     }
 
-    /// Removes and returns the verdict of [`AuditTrail::first_entry`]. This avoids a clone, but
-    /// leaves the trail incomplete.
+    /// Removes and returns the verdict of [`AuditTrail::first_entry`], which avoids a clone. The
+    /// trail is incomplete afterwards.
     pub fn take_first_verdict(&self) -> Option<Verdict> {
         let mut state = self.0.lock();
         match state.reported_verdict_position() {

@@ -29,8 +29,8 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 pub struct TracingConfig {
     /// URL of the collector, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. Not used for a request that carries a W3C trace
-    /// context. Such a request is traced if the context's `sampled` flag is set.
+    /// Fraction of requests to trace, from 0 to 1. Ignored for a request that carries a W3C trace
+    /// context, whose `sampled` flag decides instead.
     pub sample_rate: f64,
     pub gateway_name: String,
 }

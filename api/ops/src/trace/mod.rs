@@ -109,7 +109,8 @@ pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, future: F) -> F::Output
     }
 }
 
-/// Awaits `future` and records a span for it. A cancelled future leaves no span.
+/// Awaits `future`, and records a span for it if the request is traced. No span is recorded if the
+/// future is cancelled.
 pub async fn with_span<F: Future>(name: &'static str, future: F) -> F::Output {
     let Some(trace) = current() else {
         return future.await;
@@ -127,7 +128,7 @@ pub async fn with_span<F: Future>(name: &'static str, future: F) -> F::Output {
 }
 
 /// Records a span for a shard operation that finished or was abandoned. `describe_shard` returns
-/// the shard's location and the error, if any. It is called only if the request is traced.
+/// the shard's location and the error, if any. Does nothing if the request is not traced.
 pub fn record_shard_span(
     name: &'static str,
     started_at: Instant,

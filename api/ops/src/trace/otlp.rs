@@ -1,10 +1,11 @@
-//! The OTLP JSON encoding of traces, in which ids are hexadecimal and 64-bit numbers are strings.
+//! The JSON encoding of traces in the OpenTelemetry Protocol (OTLP). Ids are hexadecimal, and
+//! 64-bit numbers are strings.
 
 use super::{ChildSpan, Trace};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// OTLP span kinds.
+/// Values of a span's `kind` field.
 const SPAN_KIND_INTERNAL: u8 = 1;
 const SPAN_KIND_SERVER: u8 = 2;
 const SPAN_KIND_CLIENT: u8 = 3;
@@ -16,7 +17,7 @@ const PATH_BYTES_MAX: usize = 1000;
 
 /// The result of a traced request.
 pub struct FinishedRequest {
-    /// The S3 operation, which names the root span.
+    /// The S3 operation's name, used as the name of the root span.
     pub operation_name: String,
     /// The ID that the client received in `x-amz-request-id`.
     pub request_id: String,

@@ -10,7 +10,7 @@ pub struct TraceParent {
     pub trace_id: u128,
     /// The ID of the client's span.
     pub span_id: u64,
-    /// Whether the client traces this request.
+    /// Whether the client is recording a trace of this request.
     pub is_sampled: bool,
 }
 

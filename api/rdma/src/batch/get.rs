@@ -1,5 +1,6 @@
-//! Handles `GetMany`, which reads a batch of objects (items). The objects are written back to back
-//! into the client's buffer, so many small objects need only one RDMA WRITE.
+//! Handles `GetMany`, which reads a batch of objects. Each object in the batch is called an item.
+//! The objects are written back to back into the client's buffer, so many small objects need only
+//! one RDMA WRITE.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
@@ -59,7 +60,7 @@ impl SessionContext {
                 .flatten()
                 .map(requested_bytes)
                 .sum();
-            // The objects fit in the destination, whose length is a `u32`.
+            // The casts are safe: the objects fit in the destination, whose length is a `u32`.
             let prefetched_destination = destination.and_then(|remote| {
                 remote.subrange(destination_offset as u32, prefetched_bytes as u32)
             });
@@ -108,8 +109,8 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    /// Builds the read request of each item. Also returns one `RequestState`, which the caller
-    /// reuses for the audit record and metrics of each item in turn.
+    /// Builds the read request of each item. Also returns a single `RequestState`, which the caller
+    /// reuses to record each item's audit entry and metrics.
     fn prepare_reads(
         &self,
         batch_access: &AccessRequest,
@@ -194,8 +195,9 @@ fn requested_bytes(object: &OpenObject) -> u64 {
     object.range.1 - object.range.0
 }
 
-/// Replaces each object that does not fit in the remaining `free_bytes` with an error. Returns the
-/// size of each such object, and 0 for the others.
+/// Places the objects in order into `free_bytes` of buffer space, and replaces each one that does
+/// not fit with an error. Returns one value per object: its size if it was rejected, and otherwise
+/// 0.
 fn reject_overflowing_objects(open_results: &mut [OpenResult], mut free_bytes: u64) -> Vec<u64> {
     let reject_if_too_large = |result: &mut OpenResult| {
         let object_bytes = result.as_ref().map_or(0, requested_bytes);

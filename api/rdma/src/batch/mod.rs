@@ -1,6 +1,6 @@
 //! The batch requests `GetMany` and `PutMany`. An *item* is one object to read or write. The client
-//! sends the items in *follow-up* messages after the request. This module receives them, and sends
-//! back their results.
+//! sends the items in *follow-up* messages after the request. This module receives the items, and
+//! sends back their results.
 //!
 //! Each item is authorized, audited and counted in the metrics as if it were a separate request. An
 //! error that fails the whole batch is audited and counted once.
@@ -55,7 +55,7 @@ impl SessionContext {
         item_count: u32,
         extract_items: fn(FollowUp) -> Option<Vec<T>>,
     ) -> Result<Vec<T>, Rejection> {
-        // All messages with items share one deadline, so that a client cannot keep a batch open by
+        // All follow-up messages share one deadline, so that a client cannot keep a batch open by
         // sending its items slowly.
         let (mut items, deadline) = (Vec::new(), self.follow_up_deadline());
         while items.len() < item_count as usize {

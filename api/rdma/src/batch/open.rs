@@ -1,5 +1,5 @@
-//! Handles a `GetMany` request that is marked with `?open`. Instead of reading each object's data,
-//! it opens a handle through which the client can read the object later.
+//! Handles a `GetMany` request whose bucket name has the suffix `?open`. Instead of reading each
+//! object's data, the gateway opens a handle through which the client can read the object later.
 
 use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};

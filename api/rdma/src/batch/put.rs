@@ -1,6 +1,6 @@
 //! Handles `PutMany`, which writes a batch of objects. Their bodies arrive in one RDMA WRITE, and
-//! are then stored by concurrent PUTs. Because the PUTs start together, the gateway packs the
-//! objects into shared stripes.
+//! are then stored by concurrent PUTs. Because the PUTs start together, the gateway can pack
+//! several objects into one erasure-coded stripe.
 
 use super::{next_follow_up, truncate_oversized_key};
 use crate::body::GRANT_TTL;
@@ -88,8 +88,8 @@ impl SessionContext {
     ) -> Result<(Frozen, MemoryPermit), Rejection> {
         let allocation = self.allocator.lease(total_bytes.max(1)).await;
         let (mut buffer, permit) = allocation.map_err(|_| slow_down())?;
-        // Zero the buffer. Otherwise a client could skip the RDMA WRITE, and test guesses about the
-        // buffer's previous contents by declaring their digests.
+        // Zero the buffer, so that its previous contents cannot leak. Otherwise a client could skip
+        // the RDMA WRITE, declare the digest of a guess, and learn whether the guess was right.
         buffer.fill(0);
         if total_bytes == 0 {
             return Ok((buffer.freeze(), permit));

@@ -1,6 +1,6 @@
-//! Direct reads for HTTP requests, in which the storage nodes write an object's data straight into
-//! the client's memory. The request's RDMA descriptor must name a dynamically connected (DC)
-//! target, which any node can reach without setting up a connection.
+//! Direct reads for HTTP requests. In a direct read, the storage nodes write an object's data
+//! straight into the client's memory. The request's RDMA descriptor must name a dynamically
+//! connected (DC) target, which any node can reach without setting up a connection.
 
 use super::outgoing::WriteToClientError;
 use crate::direct::{byte_range, for_each_stripe, undelivered_chunk_ranges};
@@ -16,8 +16,8 @@ use tokio::sync::Semaphore;
 type PortAddress = (Option<[u8; 16]>, u16);
 
 /// Limits the bytes in flight to each client RDMA port that has direct reads in progress. Each
-/// limit (*window*) is a semaphore. These clients have no session to keep a window in, so all
-/// requests for one port share one.
+/// limit (*window*) is a semaphore. HTTP clients have no session that could own a window, so all
+/// requests for the same port share one window.
 #[derive(Default)]
 pub(super) struct PortWindows(Mutex<HashMap<PortAddress, Weak<Semaphore>>>);
 
@@ -37,12 +37,12 @@ impl PortWindows {
     }
 }
 
-/// Asks the storage nodes to write `body` to `dc_memory`, which must be large enough. The gateway
-/// itself writes each range that no node delivered. It does so by calling `write_range` with the
-/// range's data stream, offset and length.
+/// Asks the storage nodes to write `body` to `dc_memory`, which must be large enough. For each
+/// range that no node delivered, calls `write_range` with the range's data stream, offset and
+/// length. The gateway then writes that range itself.
 ///
-/// If all nodes of a stripe fail, they probably cannot reach the client, so the gateway writes the
-/// rest of the body. Otherwise every further stripe would have to wait for its nodes to time out.
+/// If all nodes of a stripe fail, they probably cannot reach the client. The gateway then writes
+/// the rest of the body, so that later stripes do not each wait for their nodes to time out.
 pub(super) async fn read_to_dc_target<F>(
     body: &mut dyn BodyStream,
     dc_memory: DcMemory,

@@ -200,8 +200,8 @@ impl RdmaBodySource {
         }
     }
 
-    /// Converts the error of a failed PUT to an S3 error. If the cause was a failed RDMA transfer,
-    /// reports the transfer's error instead.
+    /// Converts the error of a failed PUT to an S3 error. If an RDMA transfer caused the failure,
+    /// returns the transfer's error instead of `error`.
     pub fn take_rejection(&mut self, error: WriteError) -> Rejection {
         match self.transfer_error.take() {
             Some(transfer_error) => transfer_error.into(),

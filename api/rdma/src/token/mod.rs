@@ -1,7 +1,9 @@
 //! S3 requests over HTTP whose bodies are transferred over RDMA. This module connects to the queue
-//! pairs of third-party clients, and transfers request and response bodies over them. A request
-//! header describes the client's memory with an RDMA *token*, also called a *descriptor*. The HTTP
-//! side is in the S3 crate (`api/s3`). The header formats are in `tenfour_types::rdma_token`.
+//! pairs of third-party clients, and transfers request and response bodies over them.
+//!
+//! A request header describes the client's memory with an RDMA *token*, also called a *descriptor*.
+//! The header formats are in `tenfour_types::rdma_token`. The HTTP side is in the S3 crate
+//! (`api/s3`).
 //!
 //! There are three modes:
 //!
@@ -18,8 +20,10 @@
 //! device handle nor the memory is shared with the cluster's internal traffic or with the native
 //! RDMA protocol.
 //!
-//! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer
-//! that cannot be served is rejected, never treated as an empty body.
+//! Invariants:
+//!
+//! - Data is hashed and stored only from memory that the client cannot change.
+//! - A transfer that cannot be served is rejected, never treated as an empty body.
 
 mod direct;
 mod incoming;
@@ -76,13 +80,13 @@ pub struct TokenConfig {
     /// The IP address at which clients reach the RDMA device. By default, the first usable device
     /// and address are used.
     pub address: Option<IpAddr>,
-    /// The key that the gateway needs to access clients' DC targets. It is a setting because
-    /// descriptors do not include it. Defaults to cuObject's key.
+    /// The key that the gateway needs to access clients' DC targets. It must be configured, because
+    /// descriptors do not include it. Defaults to cuObject's default key.
     pub dc_key: u64,
     /// Idle connections are closed after this long; 5 minutes by default.
     pub idle_timeout: Duration,
-    /// A prepared transfer expires unless the client reports that it is ready within this time; 10
-    /// s by default.
+    /// How long a prepared transfer waits for the client to report that it is ready; 10 s by
+    /// default.
     pub ready_timeout: Duration,
     /// How long to wait for a client's RDMA WRITE; 30 s by default.
     pub write_timeout: Duration,
@@ -256,8 +260,8 @@ impl TokenService {
             return Err(TransferError::NotSupported(reason));
         }
         let mut device_state = self.device_state.lock().await;
-        // When a NIC recovers from a fault, the kernel removes its device and creates a new one, so
-        // check that the open device still exists.
+        // Check that the open device still exists. When a NIC recovers from a fault, the kernel
+        // removes its device and creates a new one.
         if let DeviceState::Open(open_device, checked_at) = &mut *device_state
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {

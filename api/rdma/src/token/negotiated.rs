@@ -28,8 +28,8 @@ pub struct NegotiatedTransfer {
     pub(super) permits: SessionPermits,
 }
 
-/// Counts a transfer against two limits until dropped: one per user, and one for the gateway. Each
-/// limits the total number of connections and prepared transfers.
+/// Counts a transfer against the per-user limit and the gateway-wide limit, until dropped. Both
+/// limits apply to the total number of connections and prepared transfers.
 pub(super) struct SessionPermits {
     pub(super) _per_user_permit: UserConnection,
     pub(super) _gateway_permit: OwnedSemaphorePermit,

@@ -127,8 +127,8 @@ impl ClientBufferWriter<'_> {
     }
 
     /// Allocates a buffer for the next chunk. If no buffer is free, waits for this transfer's own
-    /// WRITEs to complete. Waits for other requests to free memory only when this transfer has no
-    /// WRITE in flight, which avoids deadlock.
+    /// WRITEs to complete. To avoid deadlock, waits for other requests' memory only when this
+    /// transfer has no WRITE in flight.
     async fn allocate_chunk(&mut self) -> Result<OutgoingChunk, TransferError> {
         let chunk_len = usize::try_from(self.body_len - self.copied_bytes)
             .unwrap_or(usize::MAX)

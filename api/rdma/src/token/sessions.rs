@@ -159,7 +159,7 @@ impl RdmaSessions {
         id
     }
 
-    /// Returns a connection for one request to use, if it belongs to the access key `owner_access_key`.
+    /// Returns a connection for one request to use, if it belongs to `owner_access_key`.
     pub(super) fn borrow_connection(
         &self,
         owner_access_key: &str,
@@ -197,7 +197,7 @@ impl RdmaSessions {
         }
     }
 
-    /// Removes and returns a prepared transfer, if it belongs to the access key `owner_access_key`.
+    /// Removes and returns a prepared transfer, if it belongs to `owner_access_key`.
     pub(super) fn take_transfer(
         &self,
         owner_access_key: &str,

@@ -1,12 +1,13 @@
 //! Negotiated transfers (the `hipobj-rc-v2` protocol). Each moves the body of one HTTP request over
-//! RDMA. The client first prepares the transfer, and then either runs it once or cancels it. When
-//! it prepares the transfer, the client chooses a 32-bit *cookie* that identifies it.
+//! RDMA. The client first prepares the transfer, and chooses a 32-bit *cookie* to identify it. The
+//! client then either runs the transfer once or cancels it.
 //!
 //! For a PUT, the gateway exposes a buffer to the client's queue pair when the transfer is
 //! prepared. The client sends the data in an RDMA WRITE, with the cookie as immediate data. When
-//! that WRITE arrives, the gateway revokes the client's access. The buffer need not be zeroed
-//! first. It is exactly as long as the object, so the WRITE overwrites all of its previous
-//! contents.
+//! that WRITE arrives, the gateway revokes the client's access.
+//!
+//! The buffer need not be zeroed first. It is exactly as long as the object, so the WRITE
+//! overwrites all of its previous contents.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
@@ -26,8 +27,8 @@ use tenfour_types::rdma_token::control::{
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use tokio::time::{sleep, timeout};
 
-/// How long a queue pair is kept after its transfer, so that it can acknowledge the client's WRITE
-/// again if the first acknowledgement was lost.
+/// How long a queue pair stays open after its transfer. If the acknowledgement of the client's
+/// WRITE was lost, the queue pair can then send it again.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
 impl TokenService {

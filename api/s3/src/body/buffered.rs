@@ -1,9 +1,9 @@
-//! Buffers request bodies other than object data (XML, JSON). Size limits, transfer rate and
-//! declared digests are checked before the S3 library (`s3s`) reads a body.
+//! Buffers XML and JSON request bodies for the S3 library (`s3s`). A body's size, transfer rate and
+//! declared digests are checked before the library reads it.
 //!
 //! The body is copied into one buffer, and passed to the library as a single HTTP body frame. The
-//! library keeps every frame that it receives. Without the copy, each frame would keep a whole
-//! socket receive buffer allocated, however short the frame is.
+//! library keeps every frame that it receives. Without the copy, even a short frame would keep a
+//! whole socket receive buffer allocated.
 //!
 //! The library reports every body failure as an internal error. The real error is therefore stored
 //! in a `BodyState`, where the code that builds the response can find it. `BodyState` also holds

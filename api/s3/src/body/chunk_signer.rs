@@ -14,12 +14,11 @@ use thiserror::Error;
 )]
 pub struct WrongSignature;
 
-/// The signature of the request's headers, which starts the chain of chunk signatures.
+/// The verified signature of the request's headers. It starts the chain of chunk signatures.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedSignature {
     /// `date/region/service/aws4_request`.
     pub credential_scope: String,
-    /// The verified signature of the request's headers.
     pub signature: String,
 }
 

@@ -9,7 +9,6 @@ use super::chunk_signer::{ChunkVerifier, WrongSignature};
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
 
-/// Maximum length of a chunk header line.
 const CHUNK_LINE_BYTES_MAX: usize = 256;
 /// Maximum total size of the trailers.
 const TRAILER_BYTES_MAX: usize = 8 << 10;
@@ -77,8 +76,8 @@ impl AwsChunkedDecoder {
         }
     }
 
-    /// Strips `aws-chunked` framing from the front of the HTTP body frame `frame`, and returns what
-    /// the caller must do next.
+    /// Removes `aws-chunked` framing bytes from the front of `frame`, an HTTP body frame. Returns
+    /// what the caller must do next.
     pub fn step(&mut self, frame: &mut Bytes) -> Result<DecodeStep, FramingError> {
         loop {
             match &mut self.state {
@@ -280,8 +279,8 @@ mod tests {
         Ok((data, decoder.trailers().to_vec()))
     }
 
-    /// Returns the verifier and body of the example in the S3 documentation: 65,536 + 1,024 bytes
-    /// of 'a'.
+    /// Returns the verifier and body of the example in the S3 documentation. The body has two data
+    /// chunks, of 65,536 and 1,024 bytes, filled with 'a'.
     fn aws_example() -> (ChunkVerifier, Vec<u8>) {
         let verifier = ChunkVerifier::new(
             "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",

@@ -1,5 +1,6 @@
 //! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`. A
-//! checksum is either in a header, or in a trailer that is named in the `x-amz-trailer` header.
+//! checksum arrives either in a header or in a trailer. The `x-amz-trailer` header announces the
+//! trailer's name.
 //!
 //! Most checksums are stored with the object. A *transient* checksum is verified but not stored.
 
@@ -143,8 +144,8 @@ impl ExpectedDigests {
         })
     }
 
-    /// Returns the client's checksum algorithm. Returns `None` if there is none, or if it is
-    /// transient.
+    /// Returns the algorithm of the checksum to store with the object. Returns `None` if the client
+    /// chose no algorithm, or a transient one.
     pub fn kind(&self) -> Option<ChecksumKind> {
         self.checksum
             .as_ref()
@@ -163,8 +164,8 @@ impl ExpectedDigests {
     }
 }
 
-/// Rejects transient checksums. They can be verified only while the client sends the object's data.
-/// Use this for requests whose body is not that data, such as CopyObject or
+/// Rejects transient checksums, which can be verified only while the client sends the object's
+/// data. Use this for requests that do not carry that data, such as CopyObject or
 /// CompleteMultipartUpload.
 pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {

@@ -1,10 +1,10 @@
 //! Finds the end of the file in a streamed browser form upload (`multipart/form-data`).
 //!
-//! More form fields may follow the file, so its size is known only when the delimiter after it
-//! arrives.
+//! More form fields may follow the file. The file's size is therefore known only when the delimiter
+//! after the file arrives.
 //!
-//! Invariant: the last byte of the file is withheld until that delimiter arrives, so a reader that
-//! has every byte also knows the size.
+//! Invariant: the last byte of the file is withheld until that delimiter arrives. A caller that has
+//! received the whole file can therefore also get its size.
 
 use bytes::Bytes;
 

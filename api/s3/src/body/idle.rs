@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 /// Sort key of an idle connection: the time from which it counts as idle, and a unique sequence
-/// number. The time may be in the future. The connection cannot be evicted before then.
+/// number. If that time is in the future, the connection cannot be evicted yet.
 pub type IdleKey = (Instant, u64);
 
 /// Connections ordered by how long they have been idle.
@@ -53,7 +53,7 @@ pub struct StalledUploaders {
 }
 
 impl StalledUploaders {
-    /// A client is never evicted before it has been idle for `grace_period`.
+    /// A client is never evicted before it has been stalled for `grace_period`.
     pub fn new(grace_period: Duration) -> Self {
         Self {
             grace_period,

@@ -1,6 +1,6 @@
-//! Adapts the body of a PutObject or UploadPart request to a [`Source`]. The source strips any
-//! `aws-chunked` framing, copies each byte once into the PUT pipeline's buffer, and computes the
-//! required checksums. At the end, it verifies the size, digests and signatures that the client
+//! Adapts the body of a PutObject or UploadPart request to an [`ObjectSource`]. The source strips
+//! any `aws-chunked` framing, copies each byte once into the PUT pipeline's buffer, and computes
+//! the required checksums. At the end, it verifies the size, digests and signatures that the client
 //! declared.
 //!
 //! Invariant: `finish` succeeds only if all of these hold:
@@ -26,7 +26,7 @@ use tenfour_ops::transfer::{BodySummary, ComputedDigests, ObjectSource, SourceEr
 use tenfour_ops::transient::TransientVerifier;
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// The size, framing and hash of a body of object data, as declared in the request's headers.
+/// The size, framing and SHA-256 that a request's headers declare for its object data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PayloadInfo {
     /// Size of the object data, without framing.
@@ -84,14 +84,13 @@ impl RawBody {
         &self.payload_info
     }
 
-    /// Whether chunks carry signatures.
     pub fn has_signed_chunks(&self) -> bool {
         matches!(self.payload_info.framing, Framing::SignedChunks { .. })
     }
 
-    /// Opens the body as a [`Source`]. `stored_kinds` are the checksum algorithms to compute and
-    /// store in addition to the client's. Returns `None` if the body was already taken, or if its
-    /// chunks are signed but `seed_signature` is missing.
+    /// Opens the body as an [`ObjectSource`]. The source computes the client's checksum, and one
+    /// for each algorithm in `stored_kinds`. Returns `None` if the body was already taken, or if
+    /// its chunks are signed but `seed_signature` is missing.
     pub fn open(
         &self,
         expected_digests: ExpectedDigests,
@@ -171,7 +170,7 @@ impl BodySource<Incoming> {
     }
 }
 
-/// Adapts a request body to the PUT pipeline's `Source`.
+/// Adapts a request body to the PUT pipeline's [`ObjectSource`].
 pub struct BodySource<B> {
     body: B,
     size: u64,

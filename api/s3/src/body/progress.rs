@@ -32,7 +32,7 @@ impl BodyProgress {
         self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// Awaits `future`, or returns `None` if the client is evicted for being idle.
+    /// Awaits `future`, or returns `None` if the client is evicted for stalling.
     pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let Some(stalled_uploaders) = &self.idle_senders else {
             return Some(future.await);

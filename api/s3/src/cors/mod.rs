@@ -32,8 +32,8 @@ const VARY_VALUE: HeaderValue = HeaderValue::from_static(
 /// Methods that a preflight may request, and that a CORS rule may allow.
 const ALLOWED_METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
-/// Maximum number of headers that a preflight may list. This bounds the work of an
-/// unauthenticated request, since each header is compared with all of a bucket's rules.
+/// Maximum number of headers that a preflight may list. Each header is compared with all of a
+/// bucket's rules, so this limits the work that an unauthenticated request can cause.
 const PREFLIGHT_HEADERS_MAX: usize = 100;
 
 /// How long preflights may use the cached CORS rules. After this long, the next preflight refreshes
@@ -141,9 +141,8 @@ impl CorsHandler {
     /// Captures the request fields that `add_headers` needs. Returns `None` if the request names no
     /// bucket.
     ///
-    /// As a fast path, also returns `None` if the request has no `Origin` and no bucket can have
-    /// CORS rules. The rules are stored in a bucket's settings, so this is the case when no bucket
-    /// has settings.
+    /// As a fast path, also returns `None` if the request has no `Origin` and no bucket has any
+    /// settings. CORS rules are part of a bucket's settings, so no bucket has rules in that case.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequestFields> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;

@@ -59,7 +59,7 @@ impl AccessCheck {
             .await
         {
             Ok(access_request) => Ok(access_request),
-            // `authorize` refreshes the configuration after a denial only for signed requests.
+            // After a denial, `authorize` refreshes the configuration only for signed requests.
             // Anonymous clients can cause any number of denials, so their refreshes go through the
             // rate-limited `config_refresher` instead.
             Err(_) => {
@@ -95,9 +95,8 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage_recorder.record_use(&requester, "s3");
-        // Authorize with the headers that the client sent. `context` holds the request as
-        // normalized for the S3 library (`s3s`), which lacks some headers that will be stored with
-        // the object.
+        // Authorize with the headers that the client sent. `context` lacks some of the headers to
+        // be stored with the object, because the request was normalized for the S3 library (`s3s`).
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation_name = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
@@ -176,9 +175,9 @@ impl S3Access for AccessCheck {
 
 /// Returns the requester, and stores it in the request's extensions.
 ///
-/// The requester normally comes from the signature that s3s verified. But some requests reach s3s
-/// without their signature, because they were verified earlier and then rewritten. For those, the
-/// requester is already in the extensions.
+/// The requester normally comes from the signature that s3s verified. Some requests are verified
+/// earlier and then rewritten, so they reach s3s without a signature. Their requester is already in
+/// the extensions.
 fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signed_requester = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())

@@ -4,9 +4,9 @@
 //! refresh from the metadata service, so that a newly created user works immediately. Refreshes are
 //! coalesced, because unauthenticated clients can send any number of unknown keys.
 //!
-//! Temporary (STS) credentials have no stored secret key. Theirs is derived from the access key
-//! with the session keyring, a secret that the cluster shares. The derived key grants nothing
-//! without the session token ([`super::session`]).
+//! The secret key of temporary (STS) credentials is not stored. It is derived from the access key
+//! and a cluster-wide secret, the session keyring. The derived key grants nothing without the
+//! session token ([`super::session`]).
 
 use crate::errors::{self, to_s3_error};
 use s3s::auth::{S3Auth, SecretKey};

@@ -1,8 +1,8 @@
 //! Receives a browser form (`multipart/form-data`) up to the start of its file. The file is then
 //! streamed like the body of a PUT.
 //!
-//! The S3 library (s3s) would buffer the whole file in memory. So s3s gets a dummy form instead
-//! ([`placeholder_request`]), and the real form travels in that request's extensions.
+//! The S3 library (s3s) would buffer the whole file in memory, so it gets a placeholder form
+//! instead ([`placeholder_request`]). The real form is passed in that request's extensions.
 
 use crate::body::form_file::FormFileScanner;
 use crate::body::payload::FormFile;
@@ -24,8 +24,8 @@ use tenfour_rdma::UnauthenticatedPeer;
 
 /// Maximum size of the part of a form that precedes the file content.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// Number of bytes to read before the first attempt to parse the form. A form below this size is
-/// read whole, which reveals its file's exact size. The file can then share an erasure-coded stripe
+/// Number of bytes to read before the first attempt to parse the form. A smaller form is read
+/// whole, so the exact size of its file is known. That lets the file share an erasure-coded stripe
 /// with other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
@@ -235,8 +235,8 @@ impl<'a> DispositionParameters<'a> {
     /// Returns the file name without its directory; empty if none is given.
     fn file_name(&self) -> Option<String> {
         let path = match self.get("filename*") {
-            // Prefer `filename*` (`utf-8''a%20b`) to `filename`. .NET sends both, and
-            // base64-encodes a non-ASCII `filename`.
+            // Prefer `filename*`, which has the form `utf-8''a%20b`. .NET sends both parameters,
+            // but base64-encodes `filename` if the name is not ASCII.
             Some(encoded_name) => percent_decode(encoded_name.splitn(3, '\'').nth(2)?, false)?,
             None => self.get("filename").unwrap_or_default().to_owned(),
         };

@@ -126,8 +126,8 @@ fn parse_policy(encoded_policy: &str) -> Result<(OffsetDateTime, Vec<PolicyCondi
     ))
 }
 
-/// Converts a policy to strict JSON by removing S3's extensions: trailing commas and the `\$`
-/// escape.
+/// Converts a policy to strict JSON. S3 accepts two extensions, which this removes: trailing
+/// commas, and a backslash before `$`.
 fn to_strict_json(json: &[u8]) -> Vec<u8> {
     let mut strict_json = Vec::with_capacity(json.len());
     let (mut in_string, mut rest) = (false, json);

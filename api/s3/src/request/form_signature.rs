@@ -127,8 +127,7 @@ fn parse_and_check_credential<'a>(
             "The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned(),
         )
     })?;
-    // The signing key is derived from the date in the credential (`credential_day`), so that date
-    // must be recent too.
+    // The signing key is derived from the date in the credential, so that date must be recent too.
     let signing_key_date = dates::parse(&format!("{credential_day}T120000Z"));
     let is_recent = |timestamp: OffsetDateTime, extra_tolerance| {
         (OffsetDateTime::now_utc() - timestamp).abs() <= SIGNATURE_AGE_MAX + extra_tolerance

@@ -78,9 +78,10 @@ pub struct AdmittedRequest {
     pub payload: Option<PayloadInfo>,
 }
 
-/// Validates a request, and updates `parts` in two ways. Headers that the client sent as query
-/// parameters are copied into `parts.headers`. The values for policy conditions are saved in the
-/// request's `RequestContext`.
+/// Validates a request, and updates `parts` in two ways:
+///
+/// - Headers that the client sent as query parameters are copied into `parts.headers`.
+/// - The values that policy conditions test are saved in the request's `RequestContext`.
 pub fn admit_request(
     parts: &mut Parts,
     rules: &RequestRules,
@@ -97,8 +98,8 @@ pub fn admit_request(
     hoisted::merge_hoisted_headers(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(request_context) = parts.extensions.get::<RequestContext>() {
-        // Evaluate policy conditions on the canonical headers, because the operation will read
-        // those too.
+        // Evaluate policy conditions on the headers as normalized for s3s, so that the policy and
+        // the operation see the same values.
         let canonicalized_parts = normalize::canonicalize_headers(&parts.headers).map(|headers| {
             let mut canonical_parts = parts.clone();
             canonical_parts.headers = headers;
@@ -150,8 +151,8 @@ pub fn admit_request(
     })
 }
 
-/// Rejects requests for the AWS S3 Control API. Clients such as Terraform first request bucket tags
-/// through that API. They fall back to the S3 API if they get `MethodNotAllowed`.
+/// Rejects requests for the AWS S3 Control API. Clients such as Terraform try that API first when
+/// they read bucket tags. `MethodNotAllowed` makes them fall back to the S3 API.
 fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id")
     {

@@ -14,8 +14,8 @@ use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
-/// `x-amz-*` query parameters that are not treated as hoisted headers, listed without their prefix.
-/// They describe the signature, the body framing or the client.
+/// `x-amz-*` query parameters that are not hoisted headers, because they describe the signature,
+/// the body framing or the client. The `x-amz-` prefix is omitted here.
 const NON_HEADER_PARAMETERS: [&str; 12] = [
     "algorithm",
     "content-sha256",
@@ -97,8 +97,8 @@ fn is_hoisted_amz_header(name: &str) -> bool {
     }
 }
 
-/// Whether to ignore a parameter because its value is empty. If it were not ignored, the empty
-/// value could conflict with a header of the same name.
+/// Whether to ignore a parameter because its value is empty. The empty value could otherwise
+/// conflict with a header of the same name.
 fn is_ignorable_empty_parameter(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::is_significant_when_empty(&name.to_ascii_lowercase())
 }

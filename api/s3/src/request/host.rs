@@ -105,8 +105,8 @@ pub fn addresses_object(parts: &Parts, rules: &RequestRules) -> bool {
     path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
-/// Returns the request's bucket and the object key's part of the path. The bucket comes from the
-/// host or the path. The key is still percent-encoded.
+/// Returns the request's bucket and its object key, which is still percent-encoded. The bucket
+/// comes from the host or from the path.
 pub fn bucket_and_path<'a>(
     headers: &HeaderMap,
     uri: &'a Uri,
@@ -143,8 +143,9 @@ fn may_have_bucket_prefix(host: &str) -> bool {
 /// would mistake the ListBuckets response for an empty bucket, and delete its own copies of the
 /// objects.
 ///
-/// This happens, for example, if a virtual-hosted request names a nonexistent bucket under the
-/// wrong domain. The request is then not detected as misaddressed.
+/// For example, a virtual-hosted request may use the wrong domain and name a bucket that does not
+/// exist. The check for misaddressed requests misses it, because that check matches only existing
+/// buckets.
 pub fn reject_misparsed_list_objects(
     operation_name: &str,
     headers: &HeaderMap,
@@ -165,9 +166,9 @@ pub fn reject_misparsed_list_objects(
     Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
-/// Checks that creating `bucket` would not make the request's own host unusable. If the host is
-/// outside the domain and starts with the bucket's name, all later requests to it would be rejected
-/// as misaddressed ([`MisaddressedRequestHandler`]).
+/// Checks that creating `bucket` would not make the request's own host name unusable. That happens
+/// if the host is outside the domain and starts with the bucket's name. All later requests to the
+/// host would then be rejected as misaddressed ([`MisaddressedRequestHandler`]).
 pub fn check_bucket_name_against_host(
     bucket: &BucketName,
     headers: &HeaderMap,
@@ -202,8 +203,8 @@ struct BucketPrefixedHost {
 
 impl BucketPrefixedHost {
     /// Splits `host` after the name of an existing bucket. Returns `None` if the host starts with
-    /// no such name, or is within `domain`. Every dot is tried, because bucket names may contain
-    /// dots.
+    /// no such name, or is within `domain`. Bucket names may contain dots, so each dot is tried as
+    /// the split point.
     fn split_at_existing_bucket(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_within_domain(domain, host)) {
             return None;
@@ -360,7 +361,7 @@ impl S3Route for MisaddressedHostResolver {
         true
     }
 
-    /// Lets any signed request through to `request`, which rejects it.
+    /// Lets any signed request through to `call`, which rejects it.
     ///
     /// The gateway verifies browser forms itself, so s3s has no credentials for them. A form's
     /// signer is found in the request's extensions instead.

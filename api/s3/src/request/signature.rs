@@ -46,7 +46,7 @@ pub enum SigV2 {
     /// presigns with SigV2 for non-AWS endpoints.
     #[default]
     Presigned,
-    /// Also accepted in the `Authorization` header.
+    /// SigV2 is also accepted in the `Authorization` header.
     On,
 }
 
@@ -202,8 +202,8 @@ pub fn classify_and_check_signature(
     }
 }
 
-/// Checks whether a SigV2 request is acceptable. `required_setting` is used only in the error
-/// message, which tells the operator what to set the `sigv2` option to.
+/// Checks whether a SigV2 request is acceptable. `required_setting` is the value of the `sigv2`
+/// option that would enable this kind of request. It is used only in the error message.
 fn check_sigv2(
     parts: &Parts,
     query: &Query,
@@ -326,8 +326,8 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// Copies `Date` to `x-amz-date` if a SigV4 request has no `x-amz-date`, because s3s ignores
-/// `Date`. This is safe, because SigV4 signs the date whichever header carries it.
+/// Copies `Date` to `x-amz-date` if a SigV4 request has no `x-amz-date`. s3s ignores `Date`. The
+/// copy is safe, because a SigV4 signature covers the date regardless of which header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::HeaderV4(_)) || headers.contains_key(AMZ_DATE_HEADER) {
         return;
@@ -404,8 +404,9 @@ fn check_credential_scope(
 /// Checks that `host`, `x-rdma-info` and every `x-amz-*` header are signed. For a form,
 /// `signed_headers` is empty, and `host` need not be signed.
 ///
-/// `x-amz-content-sha256` is exempt. If the signature includes a payload hash, it already covers
-/// this header's value. If not, the header can only add a check of the body.
+/// `x-amz-content-sha256` is exempt. A signature that includes the payload hash already covers this
+/// header's value. With any other signature, forging the header gains nothing, since it only adds a
+/// check of the body.
 fn check_required_headers_signed(
     headers: &HeaderMap,
     signed_headers: &[String],
@@ -458,8 +459,8 @@ fn parse_authorization(authorization_header: &str) -> Option<AuthorizationV4> {
     })
 }
 
-/// Returns whether the request is a browser POST form. Fails if s3s and the gateway might disagree
-/// about that.
+/// Returns whether the request is a browser POST form. Fails if the content type is ambiguous, so
+/// that s3s and the gateway might classify the request differently.
 fn detect_form_upload(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     let content_type = parts.headers.get(header::CONTENT_TYPE);
     // Parse as s3s does: a media type parameter may contain non-ASCII characters.

@@ -54,14 +54,14 @@ const SUBRESOURCES: [&str; 42] = [
     "versions",
     "website",
 ];
-/// Parameters that are not S3 subresources, but must not be ignored: the request would then
+/// Parameters that are not S3 subresources, but are rejected all the same. Ignoring one would
 /// overwrite or delete the object. They are short forms of `tagging`, and other vendors' append and
 /// symlink operations.
 const DANGEROUS_PARAMETERS: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
-/// Rejects a request that s3s routed to a plain object or bucket operation although its query names
-/// a subresource. For writes, a likely misspelling of a subresource is rejected too.
-/// `operation_name` is the operation that s3s chose.
+/// Rejects a request whose query names a subresource, if s3s routed it to a plain object or bucket
+/// operation. `operation_name` is the operation that s3s chose. For writes, a likely misspelling of
+/// a subresource is rejected too.
 pub fn reject_unknown_subresource(
     operation_name: &str,
     query: Option<&str>,
@@ -107,8 +107,7 @@ pub fn reject_unknown_subresource(
 }
 
 /// Whether `name` is an `x-rdma-*` parameter. Only `x-amz-*` query parameters are treated as
-/// headers, so an RDMA descriptor in this parameter would be silently ignored if it were not
-/// rejected.
+/// headers. This one must be rejected, or its RDMA descriptor would be silently ignored.
 fn is_rdma_parameter(name: &str) -> bool {
     name.get(..7)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))

@@ -12,9 +12,11 @@ use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, ENCRYPTION_CONTEXT_HEADER, KMS_KEY_ID_HEADER, SSE_C_HEADERS,
 };
 
-/// An unsupported feature, as (header or element name, off value, description for the error
-/// message). The off value, if there is one, means that the feature is not requested. Any other
-/// value is rejected.
+/// An unsupported feature. The fields are:
+///
+/// 1. The name of the header or XML element.
+/// 2. The value that turns the feature off, if there is one. Any other value is rejected.
+/// 3. A description for the error message.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD_DESCRIPTION: &str = "An Object Lock event hold";
@@ -74,8 +76,8 @@ const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// Rejects `value` if it requests the unsupported feature `name`. Returns `None` if `features` does
-/// not list `name`.
+/// Returns an error if the header or element `name` is in `features`, and `value` does not turn
+/// that feature off. Returns `None` if `features` does not list `name`.
 fn check_feature(
     features: &[UnsupportedFeature],
     name: &str,

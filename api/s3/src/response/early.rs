@@ -15,9 +15,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// How long to wait for a copy before sending status 200 early. This is shorter than client
-/// timeouts. It is longer than a copy may wait in a queue, so an overloaded gateway can still
-/// respond with an error status.
+/// How long to wait for a copy before sending status 200 early. This must be shorter than client
+/// timeouts. It must also be longer than a copy may wait in a queue, so that an overloaded gateway
+/// can still respond with an error status.
 pub const EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(20);
 /// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);

@@ -101,9 +101,9 @@ pub fn add_error_details(response: &mut HttpResponse, request_context: &RequestE
         .find(|(error_code, _)| *error_code == code && !body_without_end_tag.contains("<Message>"));
     // Clients use `Region` to sign the request again for the right region.
     //
-    // The AWS Common Runtime (CRT) client needs `ActualObjectSize`. That client starts every read
-    // with a range request, which fails for an empty object. The client then takes the size from
-    // the error.
+    // The AWS Common Runtime (CRT) client needs `ActualObjectSize`. It starts every read with a
+    // range request. For an empty object that request fails, and the client takes the size from the
+    // error.
     let object_size =
         response_header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [

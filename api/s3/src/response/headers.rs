@@ -110,8 +110,8 @@ impl ObjectHeaderInputs<'_> {
             .iter()
             .filter(|(name, _)| name != "content-type");
         for (name, value) in other_headers.filter(|(name, _)| !is_overridden(name)) {
-            // Like S3, use RFC 2047 encoded words only for user metadata. Browsers could not read
-            // the file name from an encoded Content-Disposition.
+            // Like S3, apply RFC 2047 encoding only to user metadata. If Content-Disposition were
+            // encoded too, browsers could not read its file name.
             let is_user_metadata = name.starts_with(USER_METADATA_PREFIX);
             set_header(
                 name,

@@ -28,7 +28,7 @@ fn needs_character_reference(character: char) -> bool {
         || character.is_control() && !"\t\n".contains(character)
 }
 
-/// Returns a copy of `name` to echo in a response. Returns `None` if it has a character that XML
+/// Returns a copy of the text to echo in a response. Returns `None` if it has a character that XML
 /// 1.0 excludes, because strict parsers would then reject the whole response.
 pub fn echo_if_valid_xml(name: &str) -> Option<String> {
     name.chars().all(is_xml_char).then(|| name.to_owned())
@@ -170,7 +170,7 @@ fn interleave_versions(xml: Bytes, is_marker_by_entry: &[bool]) -> Bytes {
                 .unwrap_or_default(),
         );
     }
-    // Append the text that was between and after the version and marker elements.
+    // Append the text that was between and after the `Version` and `DeleteMarker` elements.
     let mut copy_from_offset = first_entry_offset;
     for range in all_ranges {
         output.push_str(text.get(copy_from_offset..range.start).unwrap_or_default());

@@ -1,8 +1,8 @@
 //! The S3 server's accept loop, connection handling and shutdown.
 //!
 //! Connections use HTTP/1.1 with keep-alive. At the connection limit, a new connection waits until
-//! an idle one is evicted ([`super::connection_limiter`]). At shutdown, requests in progress get a
-//! bounded time to finish.
+//! an idle one is closed to make room (evicted); see [`super::connection_limiter`]. At shutdown,
+//! requests in progress get a bounded time to finish.
 //!
 //! If a response was sent before the request body was read, the connection stays open briefly
 //! (lingers). Closing it at once would send a TCP reset, and the client could miss the response.
@@ -42,16 +42,17 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers. It is enough for the largest allowed user metadata, even if
-/// that is split into headers with three-letter names. A higher limit would be wasteful, because
+/// Maximum number of request headers. It admits the largest allowed user metadata, even if that is
+/// spread over many headers with three-letter names. A higher limit would be wasteful, because
 /// hyper reserves space for this many headers on every parse.
 const HEADERS_MAX: usize = 512;
 /// The server signals a connection shortage once a new connection has waited this long at the
 /// connection limit. During a shortage, clients that have stopped reading their responses are
 /// disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
-/// Replaces `SHORTAGE_THRESHOLD` if the previous connection's wait also caused a shortage. New
-/// connections often come in bursts, and each would otherwise wait for the full threshold.
+/// Used instead of `SHORTAGE_THRESHOLD` if a shortage was also signalled for the previous new
+/// connection. Connections often arrive in bursts, and each would otherwise wait for the full
+/// threshold.
 const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The S3 HTTP server.
@@ -129,9 +130,9 @@ impl Server {
         self.socket.local_addr()
     }
 
-    /// Serves until `shutdown_signal` resolves, and then lets requests in progress finish. While
-    /// they finish, the server still accepts connections, for up to three quarters of the shutdown
-    /// timeout. Each of those connections may send one request.
+    /// Serves until `shutdown_signal` resolves, and then lets requests in progress finish.
+    /// Meanwhile the server keeps accepting connections, for up to three quarters of the shutdown
+    /// timeout. Each of these late connections may send one request.
     pub fn run(
         self,
         shutdown_signal: impl Future<Output = ()> + Send + 'static,

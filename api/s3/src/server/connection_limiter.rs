@@ -1,6 +1,6 @@
-//! Limits the number of connections. At the limit, a new connection evicts the connection that has
-//! been idle longest. If none is idle, it evicts a stalled uploader, which is a client that stopped
-//! sending in the middle of a request body.
+//! Limits the number of connections. At the limit, the connection that has been idle longest is
+//! closed (evicted) to admit a new one. If none is idle, a stalled uploader is evicted instead.
+//! That is a client that stopped sending in the middle of a request body.
 
 use super::tracker::RequestTracker;
 use crate::body::idle::{IdleConnections, IdleKey, StalledUploaders};

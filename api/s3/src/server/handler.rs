@@ -55,9 +55,9 @@ use tracing::{debug, warn};
 /// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
 /// clients from starving authenticated users.
 const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
-/// Limits how many clients may be sending the fields of a browser POST form at once, to
-/// `max_connections / FORM_CONNECTIONS_DIVISOR`. At that limit, a new client evicts the one that
-/// has been stalled longest.
+/// At most `max_connections / FORM_CONNECTIONS_DIVISOR` clients may be sending the fields of a
+/// browser POST form at once. At that limit, a new client evicts the one that has been stalled
+/// longest.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for the bodies of signed requests, except object data.
 const SIGNED_BODY_BUDGET_BYTES: u64 = 32 << 20;
@@ -282,9 +282,9 @@ impl RequestHandler {
             )
             .is_some();
         let cors_request = self.cors.capture_request(&parts);
-        // hyper sends no "100 Continue" for an empty body. A botocore client that expects one takes
-        // the final response for the "100 Continue", and then misreads the next response on the
-        // connection. To prevent that, the connection is closed below.
+        // hyper sends no "100 Continue" for an empty body. If botocore expects one, it mistakes the
+        // final response for it. botocore would then misread the next response on the connection,
+        // so the connection is closed below.
         let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
@@ -438,8 +438,8 @@ impl RequestHandler {
     /// SigV2.
     ///
     /// botocore sends `/bucket` but signs `/bucket/`, as Amazon S3 expects. Other clients sign the
-    /// path that they send. To tell them apart, this checks the signature against the path with the
-    /// slash.
+    /// path that they send. To tell the two cases apart, this verifies the signature as if the path
+    /// ended in a slash.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::addresses_object(parts, &self.request_rules) {
@@ -579,7 +579,7 @@ impl RequestHandler {
 }
 
 /// Whether the request is a health or readiness check. A signed request to a virtual-hosted bucket
-/// never is, because its path is an object key.
+/// does not count as one, because its path is an object key.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)

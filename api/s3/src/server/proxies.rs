@@ -1,5 +1,5 @@
-//! Determines a client's address and use of TLS when its request comes through a trusted proxy,
-//! such as a load balancer. `X-Forwarded-*` headers from any other peer are ignored.
+//! Determines a client's address, and whether it used TLS, when its request comes through a trusted
+//! proxy such as a load balancer. `X-Forwarded-*` headers from any other peer are ignored.
 
 use hyper::HeaderMap;
 use std::net::{IpAddr, SocketAddr};

@@ -382,8 +382,8 @@ impl LoggedRequest {
 }
 
 /// Extracts the access key from a SigV4 credential, which is
-/// `key/date/region/service/aws4_request`. The key may itself contain slashes, so they are counted
-/// from the end.
+/// `key/date/region/service/aws4_request`. The key may itself contain slashes, so the fields are
+/// counted from the end.
 fn access_key_from_credential(credential: &str) -> Option<String> {
     let key_end = credential.rmatch_indices('/').nth(3)?.0;
     Some(credential[..key_end].to_owned())
@@ -420,8 +420,8 @@ fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     })
 }
 
-/// Redacts a URL's query: signatures, tokens, SSE-C keys, and every access key except
-/// `loggable_access_key`.
+/// Redacts the secrets in a URL's query: signatures, tokens, SSE-C keys, and every access key
+/// except `loggable_access_key`.
 fn redact_secrets(url: &str, loggable_access_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();

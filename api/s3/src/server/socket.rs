@@ -1,4 +1,4 @@
-//! A client socket that detects a client that has stopped reading (a stalled client). Such a client
+//! A socket that detects a stalled client, meaning one that has stopped reading. A stalled client
 //! is disconnected if new connections are waiting at the connection limit. Otherwise it may pause
 //! for a long time, as training jobs do while they checkpoint.
 //!
@@ -17,9 +17,9 @@ use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// A client counts as stalled if writes block for this long in total before it has accepted
-/// `STALL_RESET_BYTES` more bytes. No client is disconnected sooner, even if other connections are
-/// waiting.
+/// A client counts as stalled once writes to it have blocked for this long in total. The total is
+/// reset each time the client accepts `STALL_RESET_BYTES`. No client is disconnected sooner, even
+/// if other connections are waiting.
 ///
 /// The window is long because progress is visible only in large steps. The kernel unblocks a writer
 /// only after a sizeable part of the send buffer has drained.

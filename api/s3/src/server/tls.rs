@@ -93,8 +93,8 @@ impl ReloadingTlsAcceptor {
             match self.reload_if_changed().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
-                // The error may be temporary. If only one of the two files has been replaced so
-                // far, the certificate and key do not match.
+                // The error may be temporary. For example, the certificate and key do not match
+                // while only one of the two files has been replaced.
                 Err(error) => {
                     warn!(
                         %error,
@@ -106,8 +106,9 @@ impl ReloadingTlsAcceptor {
         }
     }
 
-    /// Reads the files, and loads them if they have changed. Returns whether they had. The read
-    /// runs on a blocking thread, so that a hung network file system stalls only this task.
+    /// Reloads the certificate and key if their files have changed, and returns whether it did. The
+    /// files are read on a blocking thread, so that a hung network file system stalls only this
+    /// task.
     async fn reload_if_changed(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());

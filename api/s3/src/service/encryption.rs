@@ -70,8 +70,8 @@ impl Operations {
         Ok(encryption)
     }
 
-    /// Parses the SSE-C key that a client sends for an existing object. `header_names` selects the
-    /// headers: those for the object itself, or those for a copy source.
+    /// Parses the SSE-C key that a client sends for an existing object. `header_names` selects
+    /// either the object's own SSE-C headers or those of a copy source.
     pub(super) fn parse_customer_key<T>(
         &self,
         request: &S3Request<T>,

@@ -34,7 +34,7 @@ use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
     /// Handles a form upload whose signature is already verified. The S3 library (s3s) has parsed
-    /// only a dummy form ([`form::placeholder_request`]). The real form is in the request's
+    /// only a placeholder form ([`form::placeholder_request`]). The real form is in the request's
     /// extensions.
     pub(super) async fn on_post_object(
         &self,
@@ -139,9 +139,8 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error, including violations of the policy's size range.
-/// `file_source` reports a file above `allowed_sizes` as `SourceError::TooLong`, and one below it
-/// as `SourceError::Truncated`.
+/// Maps a write error to an S3 error. A file that is too large for `allowed_sizes` arrives here as
+/// `SourceError::TooLong`, and one that is too small as `SourceError::Truncated`.
 fn map_upload_error(
     error: WriteError,
     file_source: &dyn ObjectSource,

@@ -265,8 +265,8 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects a filter that tests tags or object size. This is for actions on delete markers and
-/// incomplete uploads, because those have no tags and no size.
+/// Rejects a filter that tests tags or object size. Used for actions on delete markers and
+/// incomplete uploads, which have neither.
 fn require_prefix_only(filter: &Filter, action_name: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid_request(format!(

@@ -75,8 +75,8 @@ impl Operations {
     }
 
     /// Refreshes the cached configuration, so that this gateway applies a changed setting
-    /// immediately. Errors are ignored, because the refresh is only a shortcut. Without it, this
-    /// gateway picks up the change on its next request, as all other gateways do.
+    /// immediately. Errors are ignored. If the refresh fails, this gateway picks up the change on
+    /// its next request, as all other gateways do.
     pub(super) async fn refresh_config_best_effort(&self) {
         drop(self.backend.refresh_config().await);
     }
@@ -89,8 +89,8 @@ impl Operations {
 /// - Its policy does not deny writes by the logging service (`logging.s3.amazonaws.com`).
 /// - It allows writes by either the logging service or the requester.
 ///
-/// The third condition is needed because the root user owns the buckets of all IAM users. With only
-/// the owner check, one team could write logs into another team's bucket.
+/// The first condition alone is not enough, because the root user owns the buckets of all IAM
+/// users. Without the third, one team could write logs into another team's bucket.
 fn check_log_target(
     config: &Config,
     access_request: &AccessRequest,

@@ -264,8 +264,8 @@ impl Operations {
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_self_copy =
             copy_source.key == key && copy_source.read_access_request.bucket() == access.bucket();
-        // As in S3, reject a copy of an object onto itself that changes nothing. Such a copy is
-        // allowed if the bucket has default encryption.
+        // As in S3, reject a copy of an object onto itself that changes nothing, unless the bucket
+        // has default encryption.
         if !has_changes
             && is_self_copy
             && self
@@ -414,9 +414,9 @@ impl Operations {
         Ok(S3Response::with_headers(output, response_headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. Anonymous requests must pass this
-    /// check first, because [`delete::delete_many`] may query the metadata service for each denied
-    /// key. Anonymous clients could otherwise overload that service.
+    /// Returns whether the cached policies allow a deletion. [`delete::delete_many`] may query the
+    /// metadata service for each denied key. Anonymous requests must therefore pass this check
+    /// first, so that they cannot overload that service.
     fn is_delete_allowed_by_cached_config(
         &self,
         access_request: &AccessRequest,

@@ -142,8 +142,8 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
 }
 
 /// Opens the request body for reading. The returned flag says whether the body has signed
-/// `aws-chunked` chunks. `default_checksum_kinds` are the checksums to compute if the client chose
-/// none.
+/// `aws-chunked` chunks. The source computes the checksums in `default_checksum_kinds`, in addition
+/// to any that the client chose.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_checksum_kinds: &[ChecksumKind],

@@ -18,8 +18,8 @@ use tenfour_ops::transfer::Authorize as _;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// Returns the policy text as it was submitted, with one exception. If a principal has since
-    /// been renamed or deleted, its entry is rewritten to reflect that.
+    /// Returns the policy text as it was submitted, except that the entries for renamed or deleted
+    /// principals are updated.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,

@@ -121,8 +121,8 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
 }
 
 /// Adds the bytes of a completed RDMA transfer to `counters`, and returns the response headers that
-/// report the transfer. `reply_status` is the value of `x-amz-rdma-reply`. `shard_transports` says
-/// how the gateway exchanged shards with the storage nodes.
+/// report the transfer. `reply_status` is the value of `x-amz-rdma-reply`. `shard_transports` lists
+/// the transports that carried shards between the gateway and the storage nodes.
 pub(crate) fn record_transfer(
     counters: &RdmaTokenCounters,
     reply_status: &'static str,
@@ -182,8 +182,8 @@ impl Operations {
                     self.count_and_convert_error(TransferError::NotSupported(reason)),
                 ));
             }
-            // Clients of NVIDIA's cuObject library, whose descriptors use no established
-            // connection, may send both a descriptor and a body. Store the body.
+            // Clients of NVIDIA's cuObject library may send both a descriptor and a body. Their
+            // descriptors are recognized by having no established connection. Store the body.
             BodyTransport::Rdma(client_memory) if !client_memory.is_connected() => {
                 Some("The request has an HTTP body, which was stored instead of the data in the RDMA buffer.".to_owned())
             }
@@ -361,8 +361,8 @@ impl Operations {
 }
 
 /// Checks that the request's `x-amz-content-sha256` is `UNSIGNED-PAYLOAD`, absent, or the hash of
-/// an empty body. Any other hash is rejected, because it would wrongly suggest that the signature
-/// protects the data sent over RDMA.
+/// an empty body. Any other hash would wrongly suggest that the signature protects the data sent
+/// over RDMA.
 fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
         return Err(to_s3_error(errors::rejection(

@@ -1,6 +1,9 @@
 //! Handles the control requests of S3 over RDMA. These are HTTP requests that carry all their
-//! arguments in headers. `connect` and `disconnect` open and close a client's RDMA session.
-//! `prepare` negotiates a single transfer, `ready` runs it, and `cancel` abandons it.
+//! arguments in headers:
+//!
+//! - `connect` and `disconnect` open and close a client's RDMA session.
+//! - `prepare` negotiates a single transfer.
+//! - `ready` runs a prepared transfer, and `cancel` abandons it.
 //!
 //! The URL path of a control request contains no bucket name. Control requests therefore go to a
 //! separate instance of the S3 library (s3s), which accepts any path. The library verifies the
@@ -544,8 +547,7 @@ fn control_error_to_rejection(error: ControlError) -> Rejection {
 }
 
 /// If `error` has the status 501, adds a `PROTOCOL_STATUS` header with the value `unsupported`.
-/// That header tells clients of AMD's hipObject library (protocol `hipobj-rc-v2`) that RDMA is not
-/// supported.
+/// Clients of AMD's hipObject library use that header to detect that RDMA is not supported.
 fn with_unsupported_status_header(error: Rejection) -> Rejection {
     if error.status_override() == Some(501) {
         error.with_header(PROTOCOL_STATUS, "unsupported")

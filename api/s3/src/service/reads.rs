@@ -268,8 +268,10 @@ impl Operations {
     }
 
     /// Returns the checksum headers for a read by `partNumber`. The manifest in `header_inputs`
-    /// lists only the requested part. Returns no headers if the object has no composite checksum (a
-    /// checksum of its parts' checksums).
+    /// lists only the requested part.
+    ///
+    /// Returns no headers unless the object has a composite checksum, which is a checksum of its
+    /// parts' checksums.
     async fn part_checksum_headers(
         &self,
         access_request: &AccessRequest,

@@ -30,8 +30,8 @@ const RULES_MAX: usize = 100;
 const RULE_ID_CHARS_MAX: usize = 255;
 
 impl Operations {
-    /// Returns the identity of the source version if the request is a replication write from
-    /// another cluster, and `None` otherwise. Rejects a replication write if the bucket does not
+    /// If the request is a replication write from another cluster, returns the identity of the
+    /// source version. Otherwise returns `None`. Rejects a replication write if the bucket does not
     /// accept replicas.
     pub(super) async fn checked_replica_identity(
         &self,

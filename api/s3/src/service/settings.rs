@@ -3,8 +3,8 @@
 //! payment.
 //!
 //! A setting for an unimplemented feature is accepted and stored only if it requires no action from
-//! the server. Bucket management tools query every setting, so reading one that was never set
-//! returns the same response as in AWS S3.
+//! the server. Reading an unset setting returns the same response as AWS S3, because bucket
+//! management tools query every setting.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
@@ -87,9 +87,8 @@ impl Operations {
 
     /// Removes a setting, and returns whether it was set.
     ///
-    /// If it was not set, nothing is written to the metadata service. Removing an absent setting
-    /// therefore succeeds even in a cluster that has not been upgraded far enough to store
-    /// settings.
+    /// If it was not set, nothing is written to the metadata service. The call then succeeds even
+    /// if the cluster's feature level is too low to store settings.
     pub(super) async fn remove_setting(
         &self,
         access_request: &AccessRequest,
@@ -235,7 +234,7 @@ pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Resu
     })
 }
 
-/// Serialises a bucket setting as XML for storage.
+/// Serializes a bucket setting as XML for storage.
 pub(super) fn serialize_document<T: Serialize>(value: &T) -> Result<String, Rejection> {
     let mut xml = Vec::new();
     let serialize_result = value

@@ -24,8 +24,8 @@ pub fn parse_key(key: &str) -> Result<ObjectKey, Rejection> {
         .map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
 
-/// Parses a version id. An empty id is rejected. If it were ignored, a request to delete one
-/// version would delete the object instead.
+/// Parses a version id. An empty id is an error. Treating it as absent would turn a request to
+/// delete one version into a request to delete the object.
 pub fn parse_version_id(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid_argument("Version id cannot be the empty string"));
@@ -70,9 +70,9 @@ pub fn etag_to_dto(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
-/// Converts a timestamp for a response body. It is truncated to whole seconds, like the
-/// `Last-Modified` header. Some clients compare a listing's time with that header, and treat any
-/// difference as a change to the object.
+/// Converts a timestamp for a response body, truncating it to whole seconds to match the
+/// `Last-Modified` header. Some clients compare the time in a listing with that header, and treat
+/// any difference as a change to the object.
 pub fn timestamp_to_dto(unix_ms: u64) -> Timestamp {
     Timestamp::from(datetime_from_ms(unix_ms / 1000 * 1000))
 }
@@ -168,7 +168,7 @@ pub fn parse_read_conditions(
     }
 }
 
-/// Parses `If-Range`: a strong ETag or a date. Any other value matches no object.
+/// Parses `If-Range`, which holds a strong ETag or a date. Any other value matches no object.
 pub fn parse_if_range(text: &str) -> IfRange {
     let text = text.trim();
     let parse_date = || {
@@ -226,7 +226,7 @@ pub fn parse_copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     }
 }
 
-/// Checksums as the s3s types hold them: one base64 string field for each algorithm.
+/// Checksums in the form that s3s uses, with one base64 string field for each algorithm.
 #[derive(Default)]
 pub struct ChecksumFields {
     pub crc32: Option<String>,
@@ -255,8 +255,8 @@ impl ChecksumFields {
         fields
     }
 
-    /// Parses the checksums sent by a client. A composite checksum's part count suffix (`-N`) is
-    /// optional, and is ignored.
+    /// Parses the checksums sent by a client. A composite checksum may end in a part count (`-N`),
+    /// which is ignored.
     pub fn parse(&self) -> Result<Vec<Checksum>, Rejection> {
         let fields_by_kind = [
             (ChecksumKind::Crc32, &self.crc32),

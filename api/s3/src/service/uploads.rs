@@ -36,8 +36,8 @@ use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
 /// If CompleteMultipartUpload takes longer than this, the gateway sends a 200 status early and
-/// keeps the response body open until the operation finishes. As in S3, any error is then reported
-/// in the body.
+/// keeps the response body open until the operation finishes. A later error is reported in the
+/// body, as AWS S3 does.
 const COMPLETION_EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(5);
 
 impl Operations {
@@ -310,9 +310,11 @@ impl Operations {
         }
     }
 
-    /// Fills in the encryption and checksum of `completed_upload` by reading the new object's
-    /// metadata. A retried CompleteMultipartUpload returns neither, because the first attempt
-    /// removed the upload that recorded them. Does nothing if the object has since been replaced.
+    /// Fills in the encryption and checksum of `completed_upload` from the new object's metadata.
+    /// Does nothing if the object has since been replaced.
+    ///
+    /// A retried CompleteMultipartUpload needs this. Both values were stored with the upload, which
+    /// the first attempt removed.
     async fn fill_encryption_and_checksum(
         &self,
         access_request: &AccessRequest,

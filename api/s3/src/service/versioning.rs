@@ -205,8 +205,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Lists a bucket that never had versioning. Each object is the only version of its key, so an
-    /// object listing is enough.
+    /// Lists the versions in a bucket that never had versioning enabled. Each key has only one
+    /// version, so this converts the result of ListObjects.
     async fn list_unversioned(
         &self,
         request: S3Request<ListObjectVersionsInput>,

@@ -10,13 +10,13 @@ const START_UNIX_TIME_NS: u64 = 1_767_225_600_000_000_000;
 /// Simulated time consumed by reading the clock.
 const CLOCK_READ_COST_NS: u64 = 25;
 
-/// Returns the number of nanoseconds to add to a monotonic reading of `clock` to get the Unix time.
+/// Returns the offset, in nanoseconds, from the monotonic time of `clock` to Unix time.
 pub fn wall_clock_offset_ns(clock: Clock) -> u64 {
     START_UNIX_TIME_NS.saturating_add_signed(clock.wall_offset_ns)
 }
 
-/// Overrides glibc's `clock_gettime`. The simulator intercepts only system calls, and glibc's
-/// version avoids the system call by using the vDSO.
+/// Overrides glibc's `clock_gettime`. glibc's version reads the time through the vDSO, without a
+/// system call, so the simulator could not intercept it.
 ///
 /// # Safety
 /// Same requirements as `clock_gettime`.

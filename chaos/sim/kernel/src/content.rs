@@ -28,8 +28,8 @@ struct UndoRecord {
 pub struct FileContent {
     pub len: u64,
     pages: Vec<SparsePage>,
-    /// Undo records, oldest first. There can be several, because a write made during a flush starts
-    /// a new record, which that flush does not cover.
+    /// Undo records, oldest first. A write during a flush starts a new record, because that flush
+    /// does not make the write durable.
     undo_records: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
     flushing_record_count: usize,
@@ -135,9 +135,9 @@ impl FileContent {
     /// Randomly keeps, reverts or tears each unflushed page.
     pub fn simulate_power_cut(&mut self, rng: &mut Random) {
         for undo_record in std::mem::take(&mut self.undo_records).into_iter().rev() {
-            // If the file was extended, the new length may survive without the data, so the added
-            // range may read as zeros. If the file was truncated, the old length is always
-            // restored.
+            // An unflushed truncation is always undone. An unflushed extension is undone half of
+            // the time. If the new length survives but the data does not, the added range reads as
+            // zeros.
             if self.len < undo_record.old_len || rng.once_in(2) {
                 self.len = undo_record.old_len;
             }

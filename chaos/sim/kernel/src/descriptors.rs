@@ -21,8 +21,7 @@ pub struct OpenFile {
     /// Number of descriptors and other references to this file.
     pub ref_count: usize,
     pub is_blocking: bool,
-    /// The epoll sets that watch this file. Each entry holds the epoll set's file id, and the
-    /// descriptor under which this file is registered in that set.
+    /// The epoll sets that watch this file, as (file id of the epoll set, watched descriptor).
     pub epoll_watchers: Vec<(usize, i32)>,
     pub kind: FileKind,
 }
@@ -101,8 +100,8 @@ impl DescriptorTable {
         FIRST_FD + free_index as i32
     }
 
-    /// Prevents reuse of a killed machine's descriptor. Otherwise, that machine's remaining threads
-    /// could reach another machine's file through it.
+    /// Prevents reuse of a killed machine's descriptor. The machine's threads may keep running
+    /// briefly, and must not reach another machine's file through that descriptor.
     pub fn retire_fd(&mut self, fd: i32) {
         self.file_and_owner_by_fd[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
@@ -124,7 +123,7 @@ impl DescriptorTable {
         self.files.get_mut(&file_id)
     }
 
-    /// Returns the stream with this id, if it is still open.
+    /// Returns the stream socket with this file id, if it is still open.
     pub fn stream_mut(&mut self, file_id: usize) -> Option<&mut Stream> {
         match &mut self.files.get_mut(&file_id)?.kind {
             FileKind::Stream(stream) => Some(stream),
@@ -132,7 +131,7 @@ impl DescriptorTable {
         }
     }
 
-    /// Returns the ids of all open streams.
+    /// Returns the file ids of all open stream sockets.
     pub fn stream_ids(&self) -> Vec<usize> {
         let streams = self
             .files

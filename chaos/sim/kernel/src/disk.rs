@@ -29,7 +29,7 @@ pub enum DiskFault {
     Failing,
 }
 
-/// On a disk with `DiskFault::Failing`, each call fails with probability 1 / `CALLS_PER_FAILURE`.
+/// On a disk with `DiskFault::Failing`, one system call in this many fails, on average.
 const CALLS_PER_FAILURE: u64 = 16;
 
 /// A file or directory.
@@ -105,8 +105,8 @@ impl Disks {
         self.inodes.get_mut(&inode_number).ok_or(libc::ENOENT)
     }
 
-    /// Returns an errno if `machine` has an injected disk fault that makes the current system call
-    /// fail. `needs_space` says whether that call needs additional disk space.
+    /// Returns an errno if a disk fault injected into `machine` makes the current system call fail.
+    /// `needs_space` says whether the call allocates disk space.
     pub fn check_disk_fault(
         &self,
         machine: MachineId,
@@ -198,8 +198,8 @@ impl Disks {
         Ok(())
     }
 
-    /// Makes a directory's changes durable. A power cut can then no longer restore the entries that
-    /// those changes removed. This therefore also frees the unlinked inodes that are not open.
+    /// Makes a directory's changes durable. Also frees the inodes that those changes unlinked,
+    /// unless they are open. Until now, a power cut could have restored their entries.
     pub fn flush_dir(&mut self, dir_inode: u64) -> Result<(), i32> {
         let undo_records = std::mem::take(&mut self.directory_mut(dir_inode)?.undo_records);
         for inode_number in undo_records
@@ -229,8 +229,8 @@ impl Disks {
         }
     }
 
-    /// Decrements the inode's open count, and releases the inode's `flock` if the closed file holds
-    /// it.
+    /// Decrements the inode's open count. Also releases the inode's `flock` if it is held by
+    /// `file_id`, the file being closed.
     pub fn on_close(&mut self, inode_number: u64, file_id: usize) {
         if let Some(inode) = self.inodes.get_mut(&inode_number) {
             inode.open_count -= 1;
@@ -254,7 +254,8 @@ impl Disks {
         }
     }
 
-    /// Simulates a power cut on the tree under `dir_inode`, which may lose any unflushed change.
+    /// Simulates a power cut on the tree under `dir_inode`. Any unflushed change in that tree may
+    /// be lost.
     pub fn simulate_power_cut(&mut self, dir_inode: u64, rng: &mut Random) {
         let Ok(directory) = self.directory_mut(dir_inode) else {
             return;

@@ -103,9 +103,8 @@ pub fn handle_file_syscall(
                 stat(world, inode_number, arg1)
             })
         }
-        // When the first `statx` call of Rust's standard library fails, the library checks whether
-        // the kernel supports `statx` at all. It does so by passing a null path, and expects
-        // `EFAULT`.
+        // If its first `statx` call fails, Rust's standard library checks whether the kernel
+        // supports `statx` at all. It passes a null path, and expects `EFAULT`.
         libc::SYS_statx if arg1 == 0 => to_syscall_result(Err(libc::EFAULT)),
         libc::SYS_statx => with_inode_at_path(fd, arg1, |world, inode_number| {
             statx(world, inode_number, arg4)
@@ -138,8 +137,7 @@ pub fn handle_file_syscall(
     })
 }
 
-/// Returns an errno if the current machine has an injected disk fault that makes the current system
-/// call fail.
+/// Returns an errno if a disk fault injected into the current machine makes this system call fail.
 fn check_disk_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
     let machine = world.current_machine();
     world

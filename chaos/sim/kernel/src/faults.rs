@@ -11,8 +11,8 @@ pub fn kill(machine: MachineId) {
     with_world(|world| world.kill_processes(machine));
 }
 
-/// Cuts a machine's power. Unflushed changes may be lost under `dir`, which is the directory that
-/// holds the machine's files. The machine's TCP peers are not notified.
+/// Cuts a machine's power. `dir` is the directory that holds the machine's files. Unflushed changes
+/// under it may be lost. The machine's TCP peers are not notified.
 pub fn cut_power(machine: MachineId, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
@@ -28,7 +28,8 @@ pub fn cut_power(machine: MachineId, dir: &str) {
     });
 }
 
-/// Cuts or restores the network link from `source` to `destination`, in that direction only.
+/// Cuts or restores the network link from `source` to `destination`. The opposite direction is not
+/// affected.
 pub fn set_link_cut(source: MachineId, destination: MachineId, is_cut: bool) {
     with_world(|world| {
         world.network.set_cut(source, destination, is_cut);
@@ -86,8 +87,8 @@ pub fn set_frozen(machine: MachineId, is_frozen: bool) {
     with_world(|world| world.scheduler.set_frozen(machine, is_frozen));
 }
 
-/// Sets the skew of a machine's wall clock, and the speed of both its wall and monotonic clocks. A
-/// speed of 1024 is normal: the clocks then advance as fast as the simulation's global time.
+/// Sets the offset of a machine's wall clock, and the speed of its wall and monotonic clocks. At a
+/// speed of 1024, the clocks advance exactly as fast as the simulation's global time.
 pub fn set_clock(machine: MachineId, wall_offset_ns: i64, speed_per_1024: u64) {
     with_world(|world| {
         let now_ns = world.now_ns;

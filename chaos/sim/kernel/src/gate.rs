@@ -1,9 +1,9 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
 //! While [`INTERCEPTING`] is set, the real kernel raises `SIGSYS` for each `syscall` instruction
-//! instead of executing it. The signal handler then simulates the call. This covers calls from the
-//! standard library, glibc and inline assembly, so no call can be missed. If the simulation does
-//! not implement a call, it aborts the run and prints the call's number.
+//! instead of executing it. The signal handler then simulates the call. This catches every call,
+//! whether it comes from the standard library, glibc or inline assembly. An unimplemented call
+//! aborts the run, and its number is printed.
 //!
 //! The assembly stub below, called the gate, is exempt from interception. The simulator uses it to
 //! reach the real kernel.
@@ -111,7 +111,8 @@ pub fn enable_dispatch_for_thread() -> bool {
     real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
-/// Lets system calls reach the real kernel. Called before the simulator's own code runs.
+/// Lets system calls reach the real kernel. Must be called before switching from a simulated
+/// program to the simulator's own code.
 pub fn stop_intercepting() {
     INTERCEPTING.store(0, Ordering::Relaxed);
 }
@@ -121,7 +122,8 @@ pub fn start_intercepting() {
     INTERCEPTING.store(1, Ordering::Relaxed);
 }
 
-/// Returns whether system calls are being intercepted, which means that simulated code is running.
+/// Returns whether system calls are being intercepted. They are while a simulated program is
+/// running.
 pub fn is_intercepting() -> bool {
     INTERCEPTING.load(Ordering::Relaxed) == 1
 }

@@ -40,8 +40,8 @@ impl CpuList {
     }
 
     /// Pins the calling thread to one CPU. Threads and processes that it spawns afterwards inherit
-    /// the pinning. Simulated threads run one at a time, so more CPUs would only make each wake-up
-    /// slower.
+    /// the pinning. Simulated threads run one at a time, so more CPUs would only slow down the
+    /// switches between them.
     ///
     /// `cpu_index` is an index into this list, taken modulo its length.
     pub fn pin_current_thread(&self, cpu_index: usize) {
@@ -72,8 +72,8 @@ pub fn limit_cpu_time_and_malloc_arenas(max_cpu_time: Duration) {
     }
 }
 
-/// Returns whether the simulation should write a trace of its system calls. To enable the trace,
-/// pass a regular file as descriptor 0 (standard input). The trace is written to that file.
+/// Returns whether the simulation should trace its system calls. Tracing is enabled if descriptor 0
+/// (standard input) is a regular file. The trace is written to that file.
 pub fn is_tracing_enabled() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {

@@ -1,4 +1,4 @@
-//! Simulates TCP's detection of a peer that has gone silent, because a network link was cut or the
+//! Simulates how TCP detects a peer that has gone silent, after a network link was cut or the
 //! peer's machine lost power. A stream is one end of a TCP connection.
 //!
 //! As with real TCP, a stream detects a silent peer only if it has keep-alive enabled or has
@@ -52,9 +52,9 @@ impl World {
         }
     }
 
-    /// Starts probing the connections between two machines whose link was cut, so that the
-    /// connections eventually time out. Skips connections that have neither keep-alive enabled nor
-    /// data in flight.
+    /// Called when the link between two machines is cut. Starts probing the connections between
+    /// them, so that those connections eventually time out. Skips connections that have neither
+    /// keep-alive enabled nor data in flight.
     pub fn start_probing_streams_between(
         &mut self,
         first_machine: MachineId,

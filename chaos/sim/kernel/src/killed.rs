@@ -28,14 +28,14 @@ pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usi
     }
 }
 
-/// Returns whether sled could make this system call at a point where its thread must not be parked.
-/// There are two such points:
+/// Returns whether this system call could come from sled at a point where the thread must not be
+/// parked. There are two such points:
 ///
 /// - sled holds a lock;
-/// - a thread of sled's pool is starting, and has not yet set its name with `prctl`.
+/// - a thread of sled's thread pool is starting, and has not yet set its name with `prctl`.
 ///
-/// At both points, sled waits on futexes only without a timeout. A timed wait therefore does not
-/// count.
+/// At these points, sled never waits on a futex with a timeout, so this function returns false for
+/// a timed wait.
 fn may_come_from_sled(
     syscall_number: libc::c_long,
     [_, futex_op, _, timeout_address, ..]: [usize; 6],

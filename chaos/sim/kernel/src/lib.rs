@@ -8,8 +8,12 @@
 //! program on one machine. Machine 0 is reserved for the driver, the code that starts the processes
 //! and injects the faults.
 //!
-//! The module `gate` intercepts system calls, `syscalls` dispatches them, `threads` schedules the
-//! threads, and [`faults`] injects faults.
+//! Main modules:
+//!
+//! - `gate`: interception of system calls;
+//! - `syscalls`: dispatch of system calls to their simulated implementations;
+//! - `threads`: thread scheduling;
+//! - [`faults`]: fault injection.
 //!
 //! The crate uses x86-64 registers and system call numbers. On other architectures it is empty.
 #![cfg(target_arch = "x86_64")]
@@ -78,8 +82,8 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Runs `operation` on the simulation's state (`World`) from a simulated thread, with system call
-/// interception suspended.
+/// Runs `operation` on the simulation's state (`World`), with system call interception suspended.
+/// For use by simulated threads.
 fn with_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
     gate::stop_intercepting();
     let result = borrow_world(operation);
@@ -103,8 +107,8 @@ pub fn start_process(machine: MachineId, process_main: impl FnOnce() -> i32 + Se
     drop(spawn_result);
 }
 
-/// Exits the current simulated process. On machine 0, which runs the simulation's driver, exits the
-/// real process instead.
+/// Exits the current simulated process. If the caller is the driver (machine 0), exits the real
+/// process instead.
 fn exit_process(exit_status: i32) -> ! {
     let machine = borrow_world(|world| world.current_machine());
     if machine == killed::DEAD_MACHINE {
@@ -132,8 +136,8 @@ pub fn take_exited_processes() -> Vec<(MachineId, i32)> {
 }
 
 /// Ends the simulation. The calling thread's system calls go to the real kernel again, and no other
-/// thread runs. Returns the simulated duration, the number of simulated system calls, and a hash of
-/// those calls.
+/// thread runs. Returns the simulated duration, the number of simulated system calls, and a digest
+/// of those calls.
 pub fn finish() -> (Duration, u64, u64) {
     gate::stop_intercepting();
     spin::stop_sampling();
@@ -145,7 +149,7 @@ pub fn finish() -> (Duration, u64, u64) {
     })
 }
 
-/// Adds a line to the trace, which is the optional log of all simulated system calls.
+/// Adds a line to the system call trace, if tracing is enabled.
 pub fn trace_message(text: &str) {
     with_world(|world| {
         world

@@ -1,6 +1,6 @@
 //! The network model: reachability, latency and bandwidth between machines.
 //!
-//! A link is the network path between two machines. A segment is a TCP segment.
+//! A link is the network path between two machines. "Segment" always means a TCP segment.
 
 use super::random::Random;
 use super::sockets::SocketAddress;
@@ -31,11 +31,11 @@ pub struct Network {
     /// Machines for which some segments arrive seconds late. Such a segment also holds up the later
     /// segments of its connection.
     machines_with_long_delays: BTreeSet<MachineId>,
-    /// Bandwidth limit of each throttled machine's links, in bytes per second. Each direction is
-    /// limited separately.
+    /// Bandwidth limit of each machine's links, in bytes per second. Each direction is limited
+    /// separately.
     bandwidth_limits: BTreeMap<MachineId, u64>,
-    /// Simulated time until which each throttled link is busy with earlier segments. Keyed by
-    /// (sender, receiver).
+    /// Simulated time until which each bandwidth-limited link is busy with earlier segments. Keyed
+    /// by (sender, receiver).
     busy_until_ns: BTreeMap<(MachineId, MachineId), u64>,
     port_counter: u16,
 }

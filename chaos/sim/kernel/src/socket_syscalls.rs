@@ -197,7 +197,7 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     })
 }
 
-/// Adds a simulated process's stdout or stderr output to the trace, which is the simulation's log.
+/// Appends a simulated process's stdout or stderr output to the simulation's trace log.
 fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     borrow_world(|world| {
         let (now_ns, machine) = (world.now_ns, world.current_machine());

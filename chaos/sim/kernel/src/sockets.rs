@@ -1,8 +1,9 @@
 //! TCP between simulated machines. A connection can be delayed, interrupted or reset, but its data
 //! is never corrupted.
 //!
-//! A stream is one end of a connection. Its id is its file id in the `DescriptorTable`. Each
-//! direction of a connection is a queue of TCP segments with arrival times. Order is preserved
+//! A stream is one end of a connection. Its id is its file id in the `DescriptorTable`.
+//!
+//! Each direction of a connection is a queue of TCP segments with arrival times. Order is preserved
 //! within a connection, but not across connections. While the network link between two machines is
 //! cut, segments stay queued, as if they were being retransmitted. A connection times out if its
 //! peer stays silent.
@@ -11,8 +12,8 @@ use super::descriptors::FileKind;
 use super::world::{Event, MachineId, World};
 use std::collections::VecDeque;
 
-/// Maximum number of bytes that one end may have sent and its peer has not read yet. The sender
-/// blocks at this limit.
+/// Size of the send window: the maximum number of bytes sent but not yet read by the peer. The
+/// sender blocks at this limit.
 const WINDOW_BYTES: usize = 1 << 20;
 /// Retransmission interval for undelivered segments.
 const RETRANSMIT_INTERVAL_NS: u64 = 100_000_000;
@@ -35,7 +36,7 @@ enum Segment {
     Fin,
     /// The peer has reset the connection, or has no record of it.
     Reset,
-    /// The server's SYN-ACK, which completes the client's connect.
+    /// The server has accepted the connection. Completes the client's `connect`.
     Connected,
 }
 
@@ -51,11 +52,11 @@ pub struct Stream {
     /// Whether `SO_KEEPALIVE` is set, so that even an idle connection detects a vanished peer.
     pub keepalive_enabled: bool,
     pub(super) peer_machine: MachineId,
-    /// Segments that have arrived and are not fully read, each with the offset of its first unread
-    /// byte.
+    /// Data of the segments that have arrived and are not fully read. Each entry also holds the
+    /// offset of its first unread byte.
     receive_queue: VecDeque<(Vec<u8>, usize)>,
     receive_queue_bytes: usize,
-    /// Segments that are on their way to this end.
+    /// Segments in flight to this end.
     incoming_segments: VecDeque<Segment>,
     pub(super) incoming_bytes: usize,
     latest_scheduled_arrival_ns: u64,
@@ -98,7 +99,7 @@ impl Stream {
         self.is_broken = true;
     }
 
-    /// Returns the bytes sent to this end and not yet read, including those in flight.
+    /// Returns the number of bytes sent to this end and not yet read, including those in flight.
     pub fn unread_bytes(&self) -> usize {
         self.receive_queue_bytes + self.incoming_bytes
     }
@@ -166,7 +167,7 @@ impl Stream {
 }
 
 impl World {
-    /// Creates a pair of connected streams on the current machine.
+    /// Creates a pair of connected streams on the current machine, and returns their ids.
     pub fn socket_pair(&mut self) -> (usize, usize) {
         let machine = self.current_machine();
         let first_id = self
@@ -183,8 +184,7 @@ impl World {
         (first_id, second_id)
     }
 
-    /// Sends as many bytes as fit in the send window (`WINDOW_BYTES`). Returns the byte count or
-    /// `-errno`.
+    /// Sends as many bytes as fit in the send window. Returns the byte count or `-errno`.
     pub fn send(&mut self, stream_id: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
         let unread_bytes = self.bytes_unread_by_peer(stream_id);
         let Some(sender) = self.descriptors.stream_mut(stream_id) else {
@@ -374,15 +374,15 @@ impl World {
         self.notify_watchers(stream_id);
     }
 
-    /// Resets a connection. The stream `stream_id` fails immediately. The stream `peer_id` fails
-    /// after the segments in flight have arrived.
+    /// Resets a connection. The end `stream_id` fails immediately. The other end, `peer_id`, fails
+    /// after it has received the segments in flight.
     pub fn reset_connection(&mut self, stream_id: usize, peer_id: usize) {
         self.fail_stream(stream_id, libc::ECONNRESET);
         self.send_segment(stream_id, peer_id, Segment::Reset);
     }
 
-    /// Handles the last close of a stream: sends a FIN to the peer, or a reset if the stream has
-    /// unread data.
+    /// Sends a FIN to the peer, or a reset if the stream has unread data. Called on the last close
+    /// of a stream.
     pub(super) fn on_stream_closed(&mut self, stream: &Stream) {
         let Some(peer_id) = stream.peer_id.filter(|_| !stream.is_broken) else {
             return;

@@ -2,10 +2,9 @@
 //! calls. The scheduler switches threads only at system calls, so such a thread would otherwise run
 //! forever.
 //!
-//! A timer samples the registers and the top of the stack of the running thread. The thread is
-//! spinning if a sample matches an earlier one, and the thread has made no simulated system call in
-//! between. A thread that makes progress has different registers in each sample, and is not
-//! suspended.
+//! A timer samples the registers and the top of the stack of the running thread. The thread counts
+//! as spinning if its samples keep repeating, and it makes no simulated system call in between. A
+//! thread that makes progress produces different samples, so it is not suspended.
 //!
 //! The timer fires at nondeterministic points. The run is still reproducible, because a spinning
 //! thread's state does not depend on when the thread is suspended.
@@ -27,8 +26,8 @@ const SAMPLED_STACK_BYTES: usize = 1024;
 /// A thread counts as spinning once this many of its samples have matched an earlier sample.
 const SPIN_REPEAT_THRESHOLD: u32 = 3;
 /// Simulated time for which a spinning thread is first suspended. Each further suspension lasts
-/// twice as long, up to `SUSPEND_DOUBLINGS_MAX` doublings. This backoff saves real time, because
-/// the thread must spin for several samples before each suspension.
+/// twice as long, up to `SUSPEND_DOUBLINGS_MAX` doublings. The backoff saves real time, because the
+/// thread spins on a real CPU until the next sample suspends it again.
 const INITIAL_SUSPEND_NS: u64 = 400_000;
 const SUSPEND_DOUBLINGS_MAX: u32 = 3;
 /// Number of samples kept. Spin loops of up to this many instructions are always detected.

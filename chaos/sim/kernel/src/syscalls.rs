@@ -1,8 +1,10 @@
 //! Dispatches each system call to the module that simulates it.
 //!
 //! Memory management calls go to the real kernel, since all machines use the process's real memory.
-//! These calls come from inside the memory allocator, so the code that handles them must not
-//! allocate or switch threads. All other calls are simulated. An unknown call aborts the run.
+//! These calls come from inside the memory allocator, so their handling must not allocate or switch
+//! threads.
+//!
+//! All other calls are simulated. An unknown call aborts the run.
 
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
@@ -42,9 +44,8 @@ pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallRe
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(syscall_number, arguments),
         libc::SYS_exit => threads::exit_thread(),
-        // A write to stdout or stderr. The calling thread holds the standard library's lock for
-        // that stream, and all machines share that lock. The thread must therefore not be preempted
-        // or parked here.
+        // A write to stdout or stderr must not preempt or park the thread. The thread holds the
+        // standard library's lock for that output, and all machines share the lock.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
             return if killed::is_current_thread_killed() {
                 errno_result(libc::EBADF)

@@ -6,8 +6,8 @@
 //! between two system calls is not preempted. Invariant: exactly one thread has the turn, even
 //! while a thread is starting or exiting.
 //!
-//! A thread id is the scheduler's own number for a thread. A TID is the thread's id in the real
-//! kernel.
+//! A thread id is the scheduler's own number for a thread. A TID, or host TID, is the thread's id
+//! in the real kernel.
 
 use super::gate::{self, real_syscall};
 use super::killed::DEAD_MACHINE;
@@ -56,8 +56,8 @@ pub struct Scheduler {
     exiting_tid: Option<i32>,
     /// Futex wait queues, by address.
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
-    /// Addresses of the futex words on which `pthread_join` waits. The real kernel clears such a
-    /// word when the joined thread exits.
+    /// Addresses of the futex words on which threads wait in `pthread_join`. The real kernel clears
+    /// such a word when the joined thread exits.
     join_futex_addresses: Vec<usize>,
     /// Machines whose threads are suspended, as if by SIGSTOP. Each maps to the ids of the threads
     /// that will become runnable when the machine is resumed.
@@ -66,9 +66,9 @@ pub struct Scheduler {
 
 /// TID of the real thread that has the turn, or 0 while a thread is starting.
 ///
-/// This is a static, rather than part of the simulation's state (`World`), because the signal
-/// handler in `spin` reads it. That handler may run on a thread that does not have the turn, and
-/// such a thread must not access `World`.
+/// This is a static because the signal handler in the `spin` module reads it. That handler may run
+/// on a thread that does not have the turn. Such a thread must not access the simulation's state
+/// (`World`).
 static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
@@ -164,9 +164,10 @@ impl Scheduler {
         woken_count
     }
 
-    /// Queues the current thread on the futex word at `address`. Set `is_pthread_join_wait` for a wait in
-    /// `pthread_join`. The real kernel clears that word when the joined thread exits, so no
-    /// simulated call would wake the waiter.
+    /// Queues the current thread on the futex word at `address`.
+    ///
+    /// Set `is_pthread_join_wait` for a wait in `pthread_join`. Such a wait needs special handling,
+    /// because the real kernel ends it by clearing the word, without any simulated `FUTEX_WAKE`.
     pub fn add_futex_waiter(&mut self, address: usize, is_pthread_join_wait: bool) {
         self.futex_waiters
             .entry(address)
@@ -236,7 +237,8 @@ impl World {
         }
     }
 
-    /// Picks the next thread to run. If none is runnable, advances time to the next event.
+    /// Picks the next thread to run. If none is runnable, advances simulated time to the next
+    /// scheduled event.
     fn pick_next_thread(&mut self) -> usize {
         loop {
             self.run_due_events();
@@ -264,7 +266,7 @@ impl World {
 }
 
 /// Passes the turn to the next thread. The current thread must already be in the run queue, or be
-/// waiting.
+/// marked as waiting or dead.
 fn switch_thread() {
     let (own_turn_futex, next_turn_futex) = borrow_world(|world| {
         let current_thread_id = world.scheduler.current_thread_id;
@@ -347,7 +349,7 @@ pub fn pause(duration_ns: u64) {
     wait(Some(deadline_ns));
 }
 
-/// Advances time by the cost of a system call, and may preempt the current thread.
+/// Advances simulated time by the cost of a system call, and may preempt the current thread.
 pub fn charge_and_maybe_preempt() {
     let is_preempted = borrow_world(|world| {
         world.scheduler.current_spin_detector().reset();
@@ -421,12 +423,12 @@ pub fn is_active() -> bool {
     IS_ACTIVE.load(Ordering::Relaxed)
 }
 
-/// Returns the id of the real thread that has the turn.
+/// Returns the TID of the real thread that has the turn.
 pub fn running_host_tid() -> i32 {
     RUNNING_TID.load(Ordering::Relaxed)
 }
 
-/// Returns the id of the calling real thread.
+/// Returns the TID of the calling real thread.
 pub fn calling_host_tid() -> i32 {
     real_syscall(libc::SYS_gettid, [0; 6]) as i32
 }

@@ -9,8 +9,8 @@ use super::gate::real_syscall;
 use std::fmt::Write;
 
 /// The text log is written to descriptor 0 (standard input), which the parent process opens for
-/// writing. Passing the log's path as an argument would not work. The path's length would shift
-/// this process's memory layout, and that would change the run.
+/// writing. The log's path is not passed as a command-line argument, because that would shift this
+/// process's memory layout and so change the run.
 pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
@@ -33,8 +33,8 @@ impl Trace {
         }
     }
 
-    /// Adds one system call to the digest. The fields are its time, thread id, call number and
-    /// result.
+    /// Adds one system call to the digest. `syscall_fields` holds the call's time, thread id,
+    /// number and result.
     pub fn record_syscall(&mut self, syscall_fields: [u64; 4]) {
         self.syscall_count += 1;
         for word in syscall_fields {

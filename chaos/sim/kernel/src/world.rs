@@ -55,8 +55,8 @@ pub struct Clock {
     pub wall_offset_ns: i64,
     /// Nanoseconds by which this clock advances per 1024 ns of world time; 1024 means no drift.
     pub speed_per_1024: u64,
-    /// The world time at which `speed_per_1024` last changed, and this clock's reading at that
-    /// time. Both are in nanoseconds.
+    /// (world time, reading of this clock) at the last change of `speed_per_1024`, both in
+    /// nanoseconds.
     pub last_speed_change: (u64, u64),
 }
 

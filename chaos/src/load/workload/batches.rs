@@ -1,6 +1,6 @@
 //! Batch requests of the workload, which read or write several objects at once. Each item of a
-//! batch is recorded as a separate operation, with the batch's start and end times. The history
-//! checkers thus treat each item as an ordinary request.
+//! batch is recorded in the history as a separate operation, with the batch's start and end times.
+//! The consistency checks thus treat each item as an ordinary request.
 
 use super::{
     COLD_KEY_COUNT, HOT_KEY_COUNT, OPERATION_TIMEOUT, WRITE_ONCE_KEY_COUNT, WorkloadClient,
@@ -13,7 +13,7 @@ use tenfour_client::native::{GetItem, Range};
 use tokio::time::timeout;
 
 const BATCH_KEYS_MAX: usize = 6;
-/// Each object in a PUT batch gets one of these size limits, in bytes, at random. Most objects are
+/// Maximum object sizes in bytes. Each object in a PUT batch picks one at random. Most objects are
 /// small enough to be sent inside the batch request. The client library sends the few larger ones
 /// as separate PUTs.
 const OBJECT_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];

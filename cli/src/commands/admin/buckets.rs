@@ -90,8 +90,8 @@ pub(crate) async fn create_bucket(
     .await
     .map_err(rejection_to_error)?;
     let (name, owner_id, created_ms) = (name.clone(), owner_id, now_ms());
-    // Use `CreateBucket` when the settings are the defaults. Clusters at an older feature level
-    // (protocol version) reject `CreateBucketWithSettings`.
+    // Use `CreateBucket` if the settings are the defaults, because a cluster that has not finished
+    // its upgrade may reject the newer `CreateBucketWithSettings`.
     let command = match settings == BucketSettings::default() {
         true => ClusterCommand::CreateBucket {
             name,
@@ -177,9 +177,9 @@ fn user_display_name(config: &Config, access_key: &str) -> String {
     tenfour_access::directory::escape_unprintable(name).into_owned()
 }
 
-/// Resolves a user name or access key, or the root user if `name_or_key` is `None`. Returns the
-/// user's credentials and the id under which the user owns buckets. If the user has several access
-/// keys, prefers an enabled one.
+/// Finds the user who will own a new bucket, by name or access key. The default is the root user.
+/// Returns the user's credentials, and the id to record as the bucket's owner. If the user has
+/// several access keys, an enabled one is preferred.
 fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
         let root = root_user(config).context("the cluster has no root user")?;

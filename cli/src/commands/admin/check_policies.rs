@@ -8,7 +8,7 @@ use tenfour_access::policy::LintFinding;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_ops::policy_check::lint_stored_policies;
 
-/// Prints each statement that can never match, and fails if there is one.
+/// Prints each statement that can never match, and fails if there are any.
 pub async fn run(session: &Session) -> Result<()> {
     let config = session.metadata().await?.refresh_config().await?;
     let findings = lint_stored_policies(&config);

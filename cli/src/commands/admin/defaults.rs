@@ -8,8 +8,8 @@ use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// Maximum number of attempts to update the defaults. They share one revision number with the IAM
-/// users and policies, so an attempt fails if any of those changes concurrently.
+/// Maximum number of attempts to update the defaults. The defaults share a revision number with the
+/// IAM users and policies, so a concurrent IAM change makes an attempt fail.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The value of an option that is either on or off.

@@ -17,8 +17,8 @@ use tenfour_types::BucketName;
 /// Options of `tenfour admin encrypt`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct EncryptArguments {
-    /// Bucket to encrypt. Objects get the bucket's default encryption (`PutBucketEncryption`), or
-    /// SSE-S3 if it has none.
+    /// Bucket to encrypt. Its objects are encrypted with the bucket's default encryption
+    /// (`PutBucketEncryption`). If the bucket has no default, SSE-S3 is used.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
     /// Encrypt only objects whose keys have this prefix.

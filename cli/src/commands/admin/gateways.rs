@@ -2,8 +2,8 @@
 //! gone.
 //!
 //! Each gateway holds a lease from the metadata service. While the lease exists, garbage collection
-//! keeps any deleted data that the gateway might still be reading. That applies even if the gateway
-//! is unresponsive. The metadata service ends an unresponsive gateway's lease after
+//! keeps any deleted data that the gateway might still be reading, even if the gateway is
+//! unresponsive. The metadata service ends an unresponsive gateway's lease after
 //! `gateway_out_after_ms`. The `forget` subcommand ends the lease immediately.
 //!
 //! Ending a lease is safe even if the gateway is alive. Its writes under the old lease are
@@ -29,7 +29,8 @@ pub enum GatewayCommand {
     Forget {
         /// Gateway name, as shown by `list`.
         name: String,
-        /// Proceed even if the gateway sent a heartbeat recently. Its running requests may fail.
+        /// Proceed even if the gateway sent a heartbeat recently. Requests in progress on that
+        /// gateway may fail.
         #[arg(long)]
         force: bool,
     },

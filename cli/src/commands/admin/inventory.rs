@@ -51,16 +51,16 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
                 "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
             })
         };
-        // Omit lost disks that have been replaced. They are recognizable because their node no
-        // longer reports their health.
+        // Omit lost disks that have been replaced. A node no longer reports the health of such a
+        // disk, so `healthy` is null.
         let is_not_replaced = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
         let node_disks: Vec<Value> = disk_statuses
             .iter()
             .filter(is_not_replaced)
             .map(disk_to_json)
             .collect();
-        // If the node has reported no sizes, the sum is `None`, so that it shows as unknown instead
-        // of zero.
+        // The sum is `None` if no disk has reported the field. The table then shows it as unknown
+        // instead of zero.
         let sum_disk_field = |field_name: &str| {
             node_disks
                 .iter()
@@ -77,8 +77,8 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     Ok((nodes, disks))
 }
 
-/// Prints `json_rows` as a table, and sets them as the `--json` result. `columns` holds each
-/// column's title and JSON field name.
+/// Prints `json_rows` as a table, and sets them as the `--json` result. Each entry of `columns` is
+/// a column's title and the JSON field that it shows.
 fn print_and_set_result(session: &Session, json_rows: Vec<Value>, columns: &[(&str, &str)]) {
     let format_cell = |json_row: &Value, field_name: &str| match &json_row[field_name] {
         Value::Null => "-".to_owned(),
@@ -131,7 +131,7 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
     ];
     let disks = fetch_nodes_and_disks(session).await?.1;
     // Nodes report a directory and a problem only for disks that are out of service. If all disks
-    // are in service, omit those two columns.
+    // are in service, omit these last two columns.
     let has_problems = disks.iter().any(|disk| !disk["problem"].is_null());
     let column_count = if has_problems {
         columns.len()
@@ -173,9 +173,9 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica_id == replica_id);
-        // `status.unreachable_addresses` does not say which replica has which address. So an
-        // address can be matched only if exactly one replica and exactly one address did not
-        // respond.
+        // `status.unreachable_addresses` does not include replica ids. An unresponsive replica's
+        // address is therefore known only if it is the only unresponsive replica, and the list has
+        // exactly one address.
         let unreachable_address = status
             .unreachable_addresses
             .first()

@@ -26,8 +26,8 @@ const DEFAULT_DELETION_DELAY: Period = Period(Duration::from_hours(30 * 24));
 /// Options that locate the master keys. A master key encrypts the cluster's encryption keys.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MasterKeyArguments {
-    /// File with the master keys [default: the file in the cluster's directory, or the file named
-    /// in the --config gateway configuration].
+    /// File with the master keys [default: the master key file in the cluster's directory, or the
+    /// one named in the gateway configuration given by --config].
     #[arg(long, value_name = "FILE")]
     master_key_file: Option<PathBuf>,
 }
@@ -96,8 +96,8 @@ pub enum KmsCommand {
     Delete {
         /// Key id.
         id: String,
-        /// Waiting period, measured by the cluster's clock. During this period the key cannot be
-        /// used, but `cancel-deletion` can still restore it.
+        /// Time until the key is deleted, measured by the cluster's clock. During this period the
+        /// key cannot be used, but `cancel-deletion` can still restore it.
         #[arg(long, value_name = "TIME", default_value_t = DEFAULT_DELETION_DELAY)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.
@@ -390,7 +390,8 @@ async fn schedule_key_deletion(
 }
 
 /// Re-encrypts (reseals) all keys with the newest master key. Afterwards, a gateway that lacks that
-/// master key cannot use any encryption key. This function cannot check that every gateway has it.
+/// master key cannot use any encryption key. The operator must first give it to every gateway,
+/// because this function cannot check that.
 async fn reseal_all_keys(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)

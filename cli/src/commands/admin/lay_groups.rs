@@ -1,8 +1,8 @@
 //! `tenfour admin lay-groups`: creates the placement groups of a new cluster. A placement group is
 //! a list of disks that hold the shards of a stripe.
 //!
-//! The groups span the nodes that have registered so far. Nodes that register later hold no data
-//! until an operator admits them.
+//! The placement groups use only the nodes that have registered so far. Nodes that register later
+//! hold no data until an operator admits them.
 //!
 //! A cluster may have a shared `cluster.toml`, which is one configuration file that describes all
 //! hosts. In that case, the command first waits for every node in the file to register.
@@ -86,16 +86,17 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
                 "{group_count} placement groups over {disk_count} disks on {node_count} nodes"
             );
         }
-        // With a shared `cluster.toml`, deployment jobs may rerun this command, so existing groups
-        // are not an error. Without such a file they remain an error, because existing scripts rely
-        // on that.
+        // With a shared `cluster.toml`, deployment jobs may rerun this command, so it succeeds if
+        // the placement groups already exist. Without such a file it fails in that case, as
+        // existing scripts expect.
         Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
             outln!(session, "placement groups already exist: {group_count}");
         }
         Err(error) => bail!("failed to create the placement groups: {error}"),
     }
     session.set_result(json!({ "groups": group_count, "disks": disk_count, "nodes": node_count }));
-    // The groups exist by now, so a failed status query must not fail the command.
+    // The placement groups exist by now. The status is needed only for warnings, so a failed query
+    // must not fail the command.
     let status = metadata.status().await.ok();
     let min_voter_count = status.and_then(|status| {
         status

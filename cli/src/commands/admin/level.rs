@@ -1,7 +1,7 @@
 //! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that
 //! an upgrade is waiting for.
 //!
-//! The feature level determines which features are enabled. It can rise only as far as the oldest
+//! The feature level determines which features are enabled. It can rise only to a level that every
 //! running process supports.
 
 use crate::commands::session::{Session, outln};

@@ -93,8 +93,8 @@ pub enum AdminCommand {
     /// List disks.
     #[command(subcommand)]
     Disk(inventory::DiskCommand),
-    /// List gateways, or forget a permanently stopped one, so that the deleted data it might have
-    /// been reading can be reclaimed.
+    /// List gateways, or forget one that has stopped permanently. Forgetting it lets the cluster
+    /// reclaim deleted data that the gateway might have been reading.
     #[command(subcommand)]
     Gateway(GatewayCommand),
     /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
@@ -111,7 +111,7 @@ pub enum AdminCommand {
     Collect(CollectCommand),
     /// Show or change how fast shards move when the cluster grows or shrinks.
     Rebalance {
-        /// Maximum number of slots that move concurrently. Shards move in units of slots: a slot
+        /// Maximum number of slots that move concurrently. A slot is the unit of rebalancing. It
         /// holds one shard of every stripe in a placement group.
         #[arg(long, value_name = "N", conflicts_with_all = ["pause", "resume"])]
         slots: Option<u32>,
@@ -127,7 +127,8 @@ pub enum AdminCommand {
         resume: bool,
     },
     /// Create the placement groups of a new multi-machine cluster. Needed only once. If one
-    /// cluster.toml describes all hosts, first waits for every node in that file to register.
+    /// cluster.toml describes all hosts, the command first waits for every node in that file to
+    /// register.
     #[command(name = "lay-groups")]
     CreatePlacementGroups {
         /// Number of placement groups [default: based on the number of disks].
@@ -144,12 +145,12 @@ pub enum AdminCommand {
     /// cluster survives.
     ///
     /// A small cluster writes stripes with fewer shards. For example, three nodes write 8+4 instead
-    /// of 10+4. In the background, gateways rewrite objects that are stored in wider stripes. They
-    /// do so only while all nodes are up and a fifth of the space is free.
+    /// of 10+4. If existing stripes have more shards than new ones, gateways rewrite their objects
+    /// in the background. They do so only while all nodes are up and a fifth of the space is free.
     ///
-    /// An old stripe can be freed only after the next metadata backup, and is included in the
-    /// counts until then. If automatic metadata backups are disabled, nothing is rewritten, because
-    /// the old stripes would not be freed.
+    /// After a rewrite, the old stripe is freed only after the next metadata backup. Until then,
+    /// this command still counts it. If automatic metadata backups are disabled, nothing is
+    /// rewritten, because the old stripes would not be freed.
     ///
     /// Gateways cannot rewrite objects that are encrypted with a client's key (SSE-C). To rewrite
     /// such an object, its owner must copy it.

@@ -243,9 +243,9 @@ fn ensure_group_moved(
     Ok(())
 }
 
-/// Moves the groups off `source_replica_id`, one at a time. Each group goes to the responding replica
-/// that hosts the fewest groups. A group is not moved if all other responding replicas already host
-/// it.
+/// Moves the metadata groups off `source_replica_id`, one at a time. Each group goes to the least
+/// loaded replica that responds and does not host it yet. If there is no such replica, the group
+/// stays.
 pub(super) async fn move_all_groups_off(
     session: &Session,
     metadata: &Metadata,
@@ -274,7 +274,8 @@ pub(super) async fn move_all_groups_off(
     }
 }
 
-/// Returns the next group to move off `source_replica_id`, and the replica to move it to.
+/// Returns the next group to move off `source_replica_id`, and the replica to move it to. Prefers
+/// the replica that hosts the fewest groups.
 fn next_move(status: &MetadataStatus, source_replica_id: u64) -> Option<(MetaGroupId, u64)> {
     let movable_groups: Vec<_> = status
         .group_statuses()

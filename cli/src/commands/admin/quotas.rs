@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of attempts to update a user's quota. An attempt fails if users or policies
 /// change at the same time.
 const ATTEMPTS_MAX: usize = 10;
-/// Maximum time to wait for the initial usage count, in which the metadata service counts the
-/// existing objects and bytes. This is enough for a new, empty cluster, but not for a large one
+/// Maximum time to wait for the metadata service to finish its initial count of the existing
+/// objects and bytes. The timeout is long enough for a new, empty cluster, but not for a large one
 /// that has just been upgraded.
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -140,8 +140,8 @@ async fn change_quota(
 }
 
 /// Changes a bucket's quota. The bucket's objects are spread over several Raft groups (metadata
-/// groups), and each enforces a share of the quota. The quota is in effect once every group has
-/// received its share.
+/// groups), and each group enforces a share of the quota. The quota is in effect once every group
+/// has received its share.
 async fn change_bucket_quota(
     metadata: &Metadata,
     bucket_name: &BucketName,

@@ -9,8 +9,10 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
-/// Applies the given rate limits, if any, and prints the limits now in effect. `max_moving_slots` limits
-/// how many slots move at once. A slot holds one shard of every stripe in a placement group.
+/// Applies the given rate limits, if any, and prints the limits now in effect.
+///
+/// `max_moving_slots` limits how many slots move at once, and 0 pauses rebalancing. A slot holds
+/// one shard of every stripe in a placement group.
 pub(super) async fn set_and_show_limits(
     session: &Session,
     max_moving_slots: Option<u32>,

@@ -3,8 +3,8 @@
 //! other groups hold object metadata.
 //!
 //! A new replica catches up as a learner before it votes. In a replacement, a single membership
-//! change promotes the new replica and removes the old one. So fault tolerance never drops below
-//! that of the old or the new membership. Every command can be rerun after an interruption.
+//! change promotes the new replica and removes the old one, so no intermediate membership has a
+//! lower fault tolerance. Every command can be rerun after an interruption.
 
 use super::move_group;
 use crate::commands::session::{Session, outln};
@@ -18,8 +18,8 @@ use tenfour_types::{HostPort, Level, MetaGroupId};
 pub enum ReplicaCommand {
     /// List the replicas, with their addresses and roles.
     List,
-    /// Add a replica. Start it first, with an empty directory and a never-used `id` in its
-    /// configuration.
+    /// Add a replica. Start the new replica first, with an empty directory and an `id` that no
+    /// replica has used before.
     Add {
         /// Address or host name that the new replica listens on.
         address: HostPort,
@@ -94,9 +94,9 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| unreachable_replica_message(&address))?;
-            // The old replica may be a learner, as it is after a restore until it has rejoined. It
-            // may also be gone already, if this is a rerun of an interrupted replacement. In that
-            // case the new replica is a voter.
+            // Accept an old replica that is only a learner, which happens after a restore until it
+            // has rejoined. If the new replica is already a voter, also accept an old replica that
+            // is no longer a member. The command is then a rerun of an interrupted replacement.
             if !is_member(&status, old_replica_id) && !voter_ids.contains(&new_replica_id) {
                 bail!("{}", unknown_replica_message(old_replica_id, &voter_ids));
             }
@@ -107,9 +107,10 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             let new_voter_ids: BTreeSet<u64> =
                 remaining_voter_ids.chain([new_replica_id]).collect();
             // If the new replica is already a voter, the replacement only removes a voter. Reject
-            // that if it would lower fault tolerance. Voter counts are the wrong test: an
-            // interrupted replacement leaves both replicas voting, so a valid rerun lowers the
-            // count.
+            // that if it would lower fault tolerance.
+            //
+            // A lower voter count alone is no reason to reject. An interrupted replacement can
+            // leave both replicas voting, and a valid rerun then removes one of them.
             if new_replica_id == old_replica_id
                 || tolerated_failures_for_voter_count(new_voter_ids.len())
                     < tolerated_failures_for_voter_count(voter_ids.len())
@@ -243,9 +244,9 @@ fn is_member(status: &MetadataStatus, replica_id: u64) -> bool {
         .any(|group| group.voters.contains(&replica_id) || group.learners.contains(&replica_id))
 }
 
-/// Fails if a replica other than `replica_id` is a learner, but only at feature level 1 (the oldest
-/// protocol version). At that level, changing the voters removes all other learners. One of them
-/// could be a replica that is rejoining after losing its data.
+/// At feature level 1 (the oldest protocol version), fails if any replica other than `replica_id`
+/// is a learner. At that level, changing the voters removes all other learners, and one of them
+/// could be rejoining after losing its data. At higher levels, this check always passes.
 fn check_no_other_learner(
     metadata: &Metadata,
     status: &MetadataStatus,

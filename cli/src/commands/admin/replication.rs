@@ -1,5 +1,5 @@
-//! `tenfour admin replication`: shows the queues of object versions that S3 bucket replication has
-//! yet to copy, and requeues versions.
+//! `tenfour admin replication`: shows the object versions that S3 bucket replication has yet to
+//! copy, and queues versions to be copied again.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
@@ -132,8 +132,9 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     Ok(())
 }
 
-/// Pages through a bucket's failed replication tasks. The tasks are spread over the Raft groups
-/// that hold object metadata, which are read one after another.
+/// Pages through a bucket's failed replication tasks. A task replicates one object version. The
+/// tasks are spread over the Raft groups that hold object metadata, and the pager reads one group
+/// at a time.
 struct FailedTaskPager<'a> {
     metadata: &'a Metadata,
     bucket_id: BucketId,

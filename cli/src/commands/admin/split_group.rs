@@ -177,9 +177,9 @@ async fn wait_for_split(
     Ok(())
 }
 
-/// Fails unless the history shows that a split of `parent_group_id` created `child_group_id`. Checking for the child
-/// alone is not enough. After a cancellation, the split of another group can reuse the child's
-/// number.
+/// Fails unless the history shows that a split of `parent_group_id` created `child_group_id`. It is
+/// not enough that the child exists, because another split can reuse the number of a cancelled
+/// split's child.
 fn ensure_not_cancelled(
     history: &SplitHistory,
     parent_group_id: MetaGroupId,

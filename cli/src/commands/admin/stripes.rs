@@ -1,6 +1,6 @@
 //! `tenfour admin stripes`: shows how many data shards new stripes have, or sets how many node
 //! losses they must survive. A cluster with few nodes uses fewer data shards per stripe, so that
-//! losing a node removes fewer shards.
+//! each node holds fewer shards of a stripe.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};

@@ -17,9 +17,9 @@ const TOKEN_ID_HEX_DIGITS: usize = 16;
 /// Subcommands of `tenfour admin token`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Create a token and print it. Keep it secret: any machine that joins with it receives the key
-    /// that authenticates the cluster's processes. When run through a gateway, this command
-    /// requires root's access key.
+    /// Create a token and print it. Keep the token secret, because any machine that joins with it
+    /// receives the key that authenticates the cluster's processes. When run through a gateway,
+    /// this command requires root's access key.
     Create {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]
@@ -44,8 +44,8 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         TokenCommand::Create {
             lifetime, roles, ..
         } => {
-            // Check for root instead of a policy action. A token gives access to the cluster key,
-            // and whoever holds that key can bypass every policy.
+            // Require root, so that no IAM policy can grant this. A token gives access to the
+            // cluster key, and whoever holds that key can bypass every policy.
             if !session.caller_permissions().is_root {
                 bail!("only root may create a join token; use root's own access key");
             }

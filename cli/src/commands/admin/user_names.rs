@@ -8,8 +8,8 @@ use tenfour_ops::requester::iam_directory;
 /// If `name_or_key` is an access key, returns that key. Otherwise returns the keys of the user with
 /// that name.
 ///
-/// A deleted key stays on record if it serves as the id under which its user owns buckets. Such a
-/// key is returned only if the user has no other keys.
+/// A deleted key is kept (retired) if buckets record it as their owner's id. A retired key is
+/// returned only if the user has no other keys.
 fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
     if config.users.contains_key(name_or_key) {
         return Ok(vec![name_or_key.to_owned()]);
@@ -67,7 +67,8 @@ pub(super) fn any_access_key(config: &Config, name_or_key: &str) -> Result<Strin
     Ok(resolve_access_keys(config, name_or_key)?.swap_remove(0))
 }
 
-/// Returns a user's only access key, for a command that affects a single key.
+/// Returns the access key for a command that affects a single key. Fails if `name_or_key` names a
+/// user with several keys.
 pub(super) fn single_access_key(config: &Config, name_or_key: &str) -> Result<String> {
     match &resolve_access_keys(config, name_or_key)?[..] {
         [key] => Ok(key.clone()),

@@ -23,8 +23,8 @@ use tenfour_ops::requester::iam_directory;
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
-/// Maximum number of concurrent queries to each metadata Raft group, when fetching the times at
-/// which access keys were last used.
+/// Maximum number of concurrent queries for the last-used times of access keys. The limit applies
+/// to each metadata Raft group separately.
 const QUERY_CONCURRENCY: usize = 32;
 /// Maximum number of attempts to commit a change. An attempt fails if another change to IAM users,
 /// groups, roles or policies is committed first.
@@ -52,9 +52,9 @@ pub enum UserCommand {
     Add {
         /// Display name of the user.
         name: String,
-        /// The access key; generated if omitted. If you specify one, the name need not be unique.
-        /// Users with the same name but different access keys are separate, and each has its own
-        /// buckets.
+        /// The access key; generated if omitted. If you specify a key, the user's name need not be
+        /// unique. Users with the same name but different access keys are separate, and each has
+        /// its own buckets.
         #[arg(long)]
         access_key: Option<String>,
         /// The user's secret key.
@@ -144,8 +144,10 @@ async fn add_user(
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         check_can_add_user(config, &user, has_explicit_access_key)?;
-        // Not every user has a stored IAM document. If a user with this name already exists, store
-        // its document now, so that policies that mention the name keep referring to that user.
+        // A user's IAM document is its stored JSON record, and not every user has one. If a user
+        // with this name already exists, store that user's document now. Policies that mention the
+        // name then keep referring to the existing user.
+        //
         // Otherwise store a document for the new user, to record its creation time.
         let directory = iam_directory(config);
         let document_changes = directory.persist_user(&user.display_name).or_else(|_| {
@@ -208,8 +210,8 @@ fn check_can_add_user(config: &Config, user: &User, has_explicit_access_key: boo
 /// policies is committed first, rebuilds the change and retries.
 ///
 /// A cluster at an older feature level (protocol version) does not support IAM, and cannot detect
-/// such conflicts. There, each access key is stored or removed with a separate, unconditional
-/// command.
+/// such conflicts. In such a cluster, each access key is stored or removed with a separate,
+/// unconditional command.
 async fn commit_identity_change(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<IdentityChange>,
@@ -322,8 +324,9 @@ async fn list_users(session: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Returns the time of last use of each access key. These times are spread over the metadata Raft
-/// groups. Omits keys that were never used, and keys whose group does not respond.
+/// Returns when each access key was last used, as a formatted date. These times are stored in
+/// several metadata Raft groups. Omits keys that were never used, and keys whose Raft group does
+/// not respond.
 async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut keys_by_group: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
@@ -342,9 +345,8 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// Fetches the time of last use of each access key from one metadata group. Stops at the first
-/// error, because if the group has no leader, every remaining query would also wait for the full
-/// timeout.
+/// Fetches from one metadata group when each of `access_keys` was last used. Stops at the first
+/// error. If the group has no leader, every remaining query would also wait for the full timeout.
 async fn fetch_last_used_times_in_group(
     metadata: &Metadata,
     group_id: MetaGroupId,
@@ -406,8 +408,8 @@ async fn remove_user(name_or_key: &str, session: &Session) -> Result<()> {
         let key_holder_name = directory
             .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
-        // Lookup by name ignores case, so it may find a different user than the key's holder. In
-        // that case, remove only the access key.
+        // Users are deleted by name, and the name lookup ignores case. It may therefore find a user
+        // other than the one who holds this key. In that case, remove only the access key.
         let name_resolves_to_key_holder = |name: &&str| {
             directory
                 .user(name)
@@ -455,7 +457,8 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
         secret_key,
         ..find_user(&*metadata.refresh_config().await?, access_key)?.clone()
     };
-    // Save before printing, since printing fails if the reader of stdout closes the pipe early.
+    // Save the credentials file before printing. Printing fails if the reader of stdout closes the
+    // pipe early.
     let save_result = update_root_credentials_file(session, &user);
     print_keys(session, &user);
     save_result.context(

@@ -101,8 +101,8 @@ async fn start_import(
     };
     let cancelled_import_settings =
         existing_bucket.and_then(|bucket| ImportSettings::for_cancelled_import(&config, bucket.id));
-    // Each scan of the source is a numbered pass. A cancelled import leaves its progress record
-    // behind, and only a pass with a higher number can replace that record.
+    // Each scan of the source is called a pass, and has a number. A cancelled import leaves its
+    // progress record behind. Only a pass with a higher number can replace that record.
     let min_pass_number = cancelled_import_settings
         .as_ref()
         .map_or(0, |settings| settings.pass + 1);
@@ -201,8 +201,8 @@ async fn start_import(
     Ok(())
 }
 
-/// Returns the remote and the bucket that `--from` names. A URL must match a configured remote, so
-/// that it cannot make the cluster contact a new address.
+/// Returns the remote and the bucket name that `--from` refers to. A URL must match a configured
+/// remote, so that the caller cannot make the cluster contact an arbitrary address.
 fn resolve_source(
     config: &Config,
     source_argument: &str,

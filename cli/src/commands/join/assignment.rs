@@ -1,5 +1,6 @@
-//! Assigns a joining machine its `[[host]]` entry in `cluster.toml`. The entry has a host name and
-//! a host id that was never used. It also names the host that the machine replaces, if any.
+//! Assigns a joining machine its `[[host]]` section in `cluster.toml`. The section has the
+//! machine's host name, and a host id that no other host has used. It also names the host that the
+//! machine replaces, if any.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,12 +25,11 @@ pub struct JoinOptions {
     /// The machine's failure domain.
     pub rack: Option<String>,
     /// Processes to run: `meta` (a metadata replica), `node` (a storage node) or `gateway`. If
-    /// empty, the host runs the roles that `cluster.toml` lists for it, or only a node if it is not
-    /// listed.
+    /// empty, the host runs the roles that `cluster.toml` lists for it. A host that is not listed
+    /// there runs only a storage node.
     pub roles: Vec<String>,
     /// Disk directories. If empty, the defaults from the `[node]` section of `cluster.toml` apply.
     pub disks: Vec<String>,
-    /// Capacity to use on each disk.
     pub capacity: Option<ByteSize>,
     /// The host that the machine replaces: a host name, a host id, or a metadata replica id.
     pub host_to_replace: Option<String>,
@@ -46,7 +46,7 @@ pub struct UsedIds {
     pub replica_addresses: BTreeMap<u64, HostPort>,
 }
 
-/// The host entry assigned to a machine.
+/// The host id and configuration assigned to a joining machine.
 #[derive(Debug)]
 pub struct HostAssignment {
     pub host_id: u32,
@@ -89,10 +89,11 @@ impl UsedIds {
     }
 }
 
-/// Assigns the joining machine its host entry.
+/// Assigns the joining machine its host id and `[[host]]` section.
 ///
 /// `base_config_text` is the `cluster.toml` of a metadata replica's host. Hosts may have joined
-/// since that file was written. They are listed in `config`, which comes from the metadata service.
+/// since that file was written. Their sections are in `config`, which comes from the metadata
+/// service.
 pub fn assign_host(
     base_config_text: &str,
     config: &Config,

@@ -82,8 +82,8 @@ pub fn check_no_conflicts(
 /// Checks all of a node's disks, then creates the disk directories that are missing.
 ///
 /// A directory is created only if its parent is an active mount point or `config_dir`. Anywhere
-/// else, the operator has to create it. `tenfour join` usually runs as root, so it could otherwise
-/// create the directory of an unmounted disk on the root file system.
+/// else, the operator has to create it. Without this rule, `tenfour join` (which usually runs as
+/// root) could create the directory of an unmounted disk on the root file system.
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing_dirs = Vec::new();
     for disk in &node_config.disks {
@@ -130,7 +130,7 @@ pub fn write_config_and_keys(
         write_key(&key_path, key)?;
     }
     save_known_replicas(&config_path, &cluster_section.id, replica_addresses)?;
-    // Write `cluster.toml` last, since processes can start as soon as it exists.
+    // Write `cluster.toml` last, because the host's processes can start as soon as it exists.
     write_private_text_concurrently(&config_path, config_text)?;
     Ok(config_path)
 }

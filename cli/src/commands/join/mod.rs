@@ -48,9 +48,9 @@ pub struct JoinArguments {
         hide_env_values = true
     )]
     token: JoinToken,
-    /// Processes to run on this machine. Defaults to those that cluster.toml lists for this host,
-    /// or to a storage node if the host is not listed. With --replace, defaults to a metadata
-    /// replica.
+    /// Processes to run on this machine. By default, the roles that cluster.toml lists for this
+    /// host are used. A host that is not listed runs a storage node. With --replace, the default is
+    /// a metadata replica.
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = HOST_ROLES)]
     roles: Vec<String>,
     /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the disks in the node
@@ -71,8 +71,8 @@ pub struct JoinArguments {
     /// Name of this host, if it differs from what `hostname` prints.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Address or name at which other hosts reach this machine [default: the local address of the
-    /// connection to the replica].
+    /// IP address or DNS name at which other hosts reach this machine [default: the local address
+    /// of the connection to the metadata replica].
     #[arg(long = "address", value_name = "ADDRESS")]
     own_address: Option<String>,
     /// Directory to write the configuration and keys to.
@@ -105,7 +105,8 @@ fn parse_replica_address(text: &str) -> Result<HostPort> {
     }
 }
 
-/// Checks that the systemd units can start processes that are configured in `config_dir`.
+/// Checks that the packaged systemd units can be used: systemd must be running, and `config_dir`
+/// must be the directory that the units read.
 fn check_systemd_units(has_systemd: bool, config_dir: &Path) -> Result<()> {
     if !has_systemd {
         bail!("--start requires systemd: omit it, and start the processes by other means");

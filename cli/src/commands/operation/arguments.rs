@@ -1,7 +1,7 @@
 //! Converts between a command's arguments and the JSON object that the admin API takes.
 //!
 //! The CLI sends that object to a gateway, which turns it back into a command line. The same clap
-//! definitions therefore validate both local and remote commands.
+//! definitions therefore validate a command whether it runs locally or in a gateway.
 
 use super::definition::Operation;
 use anyhow::{Result, bail};
@@ -28,9 +28,9 @@ fn ignore_environment(command: Command) -> Command {
         .mut_subcommands(ignore_environment)
 }
 
-/// Whether the argument refers to a resource of the machine that runs the command. Such a resource
-/// is a path, or the network transport that `--fabric` selects. The admin API rejects these
-/// arguments, so that a caller cannot make a gateway read files on its host.
+/// Whether the argument is a file path or `--fabric`, which selects the network transport. Both
+/// refer to resources of the machine that runs the command. The admin API rejects these arguments,
+/// so that a caller cannot make a gateway read files on the gateway's host.
 fn refers_to_local_resource(argument: &Arg) -> bool {
     argument.get_id() == "fabric"
         || argument.get_value_parser().type_id() == TypeId::of::<PathBuf>()

@@ -102,8 +102,8 @@ impl Operation {
         matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
     }
 
-    /// Whether the operation cannot run through a gateway, and must use the cluster key (the secret
-    /// that the cluster's processes share). There are two such operations:
+    /// Whether the operation must connect directly with the cluster key, the secret that the
+    /// cluster's processes share. Two operations cannot run through a gateway:
     /// - `admin restore-metadata`, because it is used when no gateway works;
     /// - `import iam`, because it reads a local file and can grant any access to buckets.
     pub(super) fn needs_cluster_key(&self) -> bool {
@@ -143,7 +143,8 @@ impl Operation {
     }
 }
 
-/// Formats an error followed by its causes. Skips a cause if the text so far already ends with it.
+/// Formats an error followed by its causes. Skips a cause that already appears at the end of the
+/// text formatted so far.
 pub fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

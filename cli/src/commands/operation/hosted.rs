@@ -23,8 +23,8 @@ const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
-/// command. Some commands only show a setting when they are run without arguments. In that case
-/// they require only read access.
+/// command. When run without arguments, some commands show a setting instead of changing it. They
+/// then require only read access.
 fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
     let path_segments: Vec<&str> = command_path.split('/').collect();
     let ["admin", ref admin_segments @ ..] = path_segments[..] else {
@@ -60,8 +60,9 @@ fn required_iam_action(command_path: &str, has_arguments: bool) -> Option<&'stat
     })
 }
 
-/// Returns the `iam:` actions that a command requires in addition to its `required_iam_action`.
-/// Without them, a caller who has only `tenfour:*` could take over another user's account.
+/// Returns the `iam:` actions that a command requires in addition to its `required_iam_action`. If
+/// these were not required, a caller who is allowed only `tenfour:*` could take over another user's
+/// account.
 fn additional_iam_actions(command_path: &str) -> &'static [&'static str] {
     match command_path.strip_prefix("admin/user/") {
         None => &[],

@@ -99,9 +99,9 @@ enum ClusterConnectionTarget {
     Endpoint(String, AwsSettings),
 }
 
-/// Selects how to reach the cluster. In order of precedence: command-line options, a cluster
-/// configured on this machine, and an endpoint in the AWS settings. The AWS endpoint comes last
-/// because it may be meant only for S3 clients.
+/// Selects how to reach the cluster. Command-line options take precedence, followed by a cluster
+/// that is configured on this machine. An endpoint in the AWS settings comes last, because it may
+/// be meant only for S3 clients.
 fn select_connection_target(operation: &Operation) -> Result<ClusterConnectionTarget> {
     let ConnectionArguments {
         cluster,

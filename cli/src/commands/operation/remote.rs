@@ -67,7 +67,8 @@ impl AdminApiCall {
                 )
             })? {
                 CommandEvent::End(outcome) => {
-                    // Read the response to its end, so that the gateway does not log it as aborted.
+                    // Read the response to its end, so that the gateway does not log the request as
+                    // aborted.
                     drop(event_lines.next_line().await);
                     return match outcome {
                         CommandOutcome::Succeeded => Ok(()),

@@ -15,8 +15,8 @@ pub(super) struct Terminal {
     prints_json: bool,
     /// Whether each JSON value is printed as one line.
     prints_json_lines: bool,
-    /// Set if the next output should replace the screen's contents. The screen is not cleared any
-    /// earlier, so that it is never left blank.
+    /// Set if the next output should replace the screen's contents. Clearing is deferred until that
+    /// output is ready, so that the screen is never left blank.
     should_clear_screen: AtomicBool,
     spinner: Mutex<Option<ProgressBar>>,
 }

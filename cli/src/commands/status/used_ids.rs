@@ -51,9 +51,9 @@ impl UsedIds {
             .then(|| self.node_ids.last().map_or(1, |max_id| max_id + 1))
     }
 
-    /// Returns an unused disk id. It is one more than the highest used id below
-    /// `FIRST_DERIVED_DISK_ID`. If that range is exhausted, it is one more than the highest used id
-    /// below `FIRST_AUTOMATIC_DISK_ID`.
+    /// Returns an unused disk id: the successor of the highest used id below
+    /// `FIRST_DERIVED_DISK_ID`. If that range is exhausted, applies the same rule to the ids below
+    /// `FIRST_AUTOMATIC_DISK_ID`.
     ///
     /// Returns `None` if both ranges are exhausted, or if the ids of removed disks are unknown.
     fn next_disk_id(&self) -> Option<u32> {

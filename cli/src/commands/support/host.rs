@@ -112,8 +112,9 @@ fn process_role(process_dir: &Path) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Parses a `/proc` `stat` file into the thread name and the sum of user and system ticks. The name
-/// is in parentheses, and may itself contain parentheses.
+/// Parses a thread's `stat` file from `/proc`. Returns the thread's name, and the sum of its user
+/// and system ticks. The file encloses the name in parentheses, and the name may itself contain
+/// parentheses.
 fn parse_proc_stat(text: &str) -> Option<(String, u64)> {
     let (pid_and_name, other_fields) = text.rsplit_once(") ")?;
     let (_, thread_name) = pid_and_name.split_once('(')?;

@@ -1,8 +1,8 @@
 //! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status,
 //! metrics, and the CPU usage of this host's processes.
 //!
-//! Each file in the bundle has a limit on its size or on the time to collect it. If a file cannot
-//! be collected, the bundle records why. No secret keys or object data are collected.
+//! Each file in the bundle has either a size limit or a timeout. If a file cannot be collected, the
+//! bundle records why. No secret keys or object data are collected.
 
 mod archive;
 mod host;
@@ -258,8 +258,8 @@ async fn run_and_capture_output(mut command: Command) -> Result<String> {
 }
 
 /// Adds the configuration files, with secrets removed. If `--config` names a file, adds every TOML
-/// file in the same directory. Otherwise adds the files of the `tenfour up` cluster and of each of
-/// its processes.
+/// file in the same directory. For a `tenfour up` cluster, adds the TOML files in the data
+/// directory and the `config.toml` of each process.
 fn add_configuration(bundle: &mut SupportBundle, cluster: &ClusterLocation) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)

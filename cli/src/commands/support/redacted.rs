@@ -6,8 +6,8 @@ use toml::{Table, Value};
 
 /// Placeholder for a redacted value.
 const REDACTED_PLACEHOLDER: &str = "HIDDEN";
-/// An option is secret if its name contains one of these words. There are two exceptions: an option
-/// whose name ends in `_file`, and an option whose value is a size, such as `rdma_token_memory`.
+/// An option is treated as secret if its name contains one of these words. Options whose names end
+/// in `_file` are exempt. So are options whose values are sizes, such as `rdma_token_memory`.
 const SECRET_OPTION_WORDS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
 /// Hides secret options, and reduces URLs to their scheme and host.

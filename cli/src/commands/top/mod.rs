@@ -26,7 +26,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Options of `tenfour top`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct TopArguments {
-    /// Measurement interval between refreshes.
+    /// Length of each measurement. The display is refreshed after each one.
     #[arg(
         id = "every",
         long = "every",

@@ -23,13 +23,12 @@ pub(super) struct MetricsSample {
     pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
 }
 
-/// Rates over the interval between two samples.
+/// The cluster's activity between two samples: rates, latencies and the slowest requests.
 #[derive(Debug, Serialize)]
 pub(super) struct Rates {
-    /// Length of the interval between the samples.
     pub(super) seconds: f64,
-    /// Names of the gateways whose requests are counted. These are the gateways on this machine, or
-    /// the gateway that runs the command.
+    /// The gateways whose requests are counted: either all gateways on this machine, or the gateway
+    /// that runs the command.
     pub(super) gateways: Vec<String>,
     pub(super) operations: Vec<OperationRate>,
     /// The slowest requests of the last one to two minutes.
@@ -157,8 +156,8 @@ fn operation_rates(
     rates
 }
 
-/// Returns a counter's increase. If the counter decreased, a gateway restart has reset it, so its
-/// whole later value counts as the increase.
+/// Returns a counter's increase. A decrease means that a gateway restart has reset the counter, so
+/// all of `later` counts as the increase.
 fn counter_delta(earlier: u64, later: u64) -> u64 {
     later.checked_sub(earlier).unwrap_or(later)
 }

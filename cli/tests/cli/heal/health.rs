@@ -1,6 +1,6 @@
-//! Tests that `tenfour status` (as text, with `--json` and with `--check-disks`) and the metrics
-//! agree on a cluster's health. The cluster has one node with five disks, and is checked before and
-//! after it loses a disk.
+//! Tests that the metrics and `tenfour status` agree on a cluster's health. Covers the text output,
+//! `--json` and `--check-disks`. The cluster has one node with five disks, and is checked before
+//! and after it loses a disk.
 
 use super::{disk_section, is_fully_redundant, wait_for_status};
 use crate::common::{
@@ -15,8 +15,8 @@ use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::DiskId;
 
-/// Polls until the output contains all `expected_texts` strings. Polling is needed because a busy machine
-/// may delay a heartbeat.
+/// Polls until the output contains every string in `expected_texts`. Polling is needed because a
+/// busy machine may delay a heartbeat.
 #[track_caller]
 fn wait_for_output_containing(expected_texts: &[&str], read_output: impl Fn() -> String) {
     let started_at = Instant::now();

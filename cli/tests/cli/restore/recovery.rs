@@ -1,5 +1,5 @@
-//! Tests metadata restores in clusters that hosts joined after the configuration file was written.
-//! Also tests when a restarted process reports that it is ready.
+//! Tests metadata restores in clusters whose configuration file does not list the hosts that joined
+//! later. Also tests that a restarted process reports readiness only once it has caught up.
 
 use super::{ThreeHostCluster, object_body, output_text};
 use crate::common::{
@@ -209,7 +209,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
     });
 
     // Lose all replicas except replica 7, which the configuration file does not list. Replica 7 has
-    // newer data than any backup, so an in-place restore must be rejected while it is running.
+    // newer data than any backup. While it is running, a restore may write to a separate directory
+    // (`--into`), but not to the replicas' own directories.
     drop((gateway, nodes, replicas.drain(..2)));
     for lost_dir in ["meta-1", "meta-2", "meta-3"] {
         fs::remove_dir_all(root_dir.join(lost_dir))

@@ -215,8 +215,8 @@ impl CudaArray {
     }
 }
 
-/// Exports an array as a DLPack capsule. The library that owns the array, such as PyTorch, orders
-/// the default CUDA stream after any pending writes to the array.
+/// Exports an array as a DLPack capsule. The library that owns the array, such as PyTorch, makes
+/// the default CUDA stream wait for any pending writes to the array.
 fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = object.py();
     let kwargs = [("stream", DEFAULT_STREAM)].into_py_dict(py)?;

@@ -34,8 +34,8 @@ struct BatchReader<'a> {
     client: &'a Client,
     bucket: &'a str,
     items: &'a [GetItem],
-    /// The caller's destination buffer. While a request is in flight, the buffer is held by a
-    /// grant, which gives the gateway RDMA write access, and this is `None`. It stays `None` if the
+    /// The caller's destination buffer. `None` while a request is in flight, because the buffer is
+    /// then held by the grant that gives the gateway RDMA write access. It stays `None` if the
     /// buffer cannot be reclaimed after a broken connection.
     buffer: Option<Buffer>,
     /// Number of bytes of item data at the start of `buffer`. The next item is placed at this
@@ -50,9 +50,10 @@ struct BatchReader<'a> {
 impl Client {
     /// Reads up to 1,024 objects, or ranges of them, from one bucket into one buffer.
     ///
-    /// The items' data is packed without padding. Retries can change its order, so locate each item
-    /// with [`GotItem::span`]. An item that does not fit in the rest of the buffer fails with the
-    /// code [`BUFFER_TOO_SMALL`]; see [`GotMany::missing_bytes`].
+    /// The items are packed into the buffer without padding. Retries can change their order, so
+    /// locate each item with [`GotItem::span`]. An item that does not fit in the rest of the buffer
+    /// fails with the code [`BUFFER_TOO_SMALL`]. [`GotMany::missing_bytes`] is the total size of
+    /// such items.
     ///
     /// A missing or denied key fails only its own item. The call itself fails if there are too many
     /// items, or if no gateway could serve the call. The buffer is returned with the result, as in
@@ -101,8 +102,8 @@ impl Client {
         let options = item.to_get_options();
         let mut size_lookups_left = SIZE_LOOKUPS_MAX;
         loop {
-            // Do not wait for the client's buffer pool: the caller may hold all of it, so waiting
-            // could deadlock. If the pool has no space, allocate from the heap.
+            // Do not wait for space in the client's buffer pool. The caller may hold the whole
+            // pool, so waiting could deadlock. If the pool has no space, allocate from the heap.
             let buffer = self.inner.domain.pool().try_lease(buffer_bytes.max(1));
             let buffer =
                 buffer.unwrap_or_else(|| self.adopt_bytes(vec![0; buffer_bytes.max(1)].into()));
@@ -174,8 +175,8 @@ impl BatchReader<'_> {
     }
 
     /// Sends one batch request for the items in `pending_indexes`. Afterwards, that list holds only
-    /// the items that failed with a retryable error. Returns one of those failures, or `None` if
-    /// there were none. `Err` means that the whole request failed.
+    /// the items that failed with a retryable error. Returns `Ok` with the last such failure, if
+    /// any. Returns `Err` if the whole request failed.
     async fn attempt_batch(
         &mut self,
         pending_indexes: &mut Vec<usize>,
@@ -228,10 +229,9 @@ impl BatchReader<'_> {
             received_bytes,
         );
         for (index, item_bytes) in oversized_items {
-            // The item did not fit in the part of the buffer that the gateway could use, but the
-            // buffer may still have space for it. That happens because one request can use at most
-            // `GRANT_BYTES_MAX`, and because items that fail verification free their space. If so,
-            // read the item with its own GET.
+            // The gateway found no space for the item, but the buffer may have space now. One
+            // request can use at most `GRANT_BYTES_MAX` of the buffer, and items that fail
+            // verification free their space. If the item fits now, read it with its own GET.
             if item_bytes <= self.free_bytes() as u64 {
                 self.single_get_indexes.push(index);
             } else {

@@ -1,9 +1,11 @@
 //! Batch calls, which read or store many objects of one bucket and return a result for each. Each
 //! object or byte range in a batch is called an item.
 //!
-//! A batch is not a transaction or a snapshot. Each key is authorized and audited separately, is
-//! linearizable on its own, and is retried like a single-object call. Over HTTP, or if the gateway
-//! is too old to support batches, the client sends one request per key.
+//! A batch is not a transaction or a snapshot. Each item behaves like a single-object call: it is
+//! linearizable on its own, and is authorized, audited and retried separately.
+//!
+//! Over HTTP, or if the gateway is too old to support batches, the client sends one request per
+//! item.
 
 mod get;
 mod put;
@@ -80,8 +82,8 @@ pub struct GotMany {
     /// Total size of the items that failed with the code [`BUFFER_TOO_SMALL`]. A second call for
     /// those items needs a buffer of this size.
     pub missing_bytes: u64,
-    /// The transports that carried the data from client to gateway, and from gateway to storage
-    /// nodes.
+    /// The transport between the client and the gateway, and the transport between the gateway and
+    /// the storage nodes.
     pub served: Served,
 }
 
@@ -141,8 +143,8 @@ impl Client {
 }
 
 /// Fails the rest of a batch quickly when no gateway is reachable. The latch trips when an item
-/// exhausts its retries because of a connection error. Items that have not started then fail
-/// immediately with that error, instead of each waiting for its own retry timeout.
+/// exhausts its retries because of a connection error. After that, items that have not started fail
+/// immediately with the same error. They do not each wait for their own retry timeout.
 #[derive(Default)]
 struct OutageLatch(OnceLock<Error>);
 

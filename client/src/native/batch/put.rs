@@ -26,8 +26,8 @@ use tenfour_types::native::{Operation, Response, ToGateway, TransferMode};
 /// erasure-coded stripe. A larger object gets its own stripes, so it gains nothing.
 const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
 /// Maximum total encoded size of the descriptors in one request. They must fit in
-/// `ITEM_MESSAGES_MAX` messages. In the worst case, `split_into_messages` leaves the messages half
-/// empty, so the limit is about half of their total capacity.
+/// `ITEM_MESSAGES_MAX` messages. `split_into_messages` may leave each message half empty, so the
+/// limit is about half of the messages' total capacity.
 const REQUEST_DESCRIPTOR_BYTES_MAX: usize =
     (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
 /// Maximum number of `PutMany` requests in flight for one call.
@@ -48,7 +48,7 @@ impl Client {
     /// Stores up to 1,024 objects of any size in one bucket, and returns a result for each, in
     /// order. Objects of up to 256 KiB are sent together, and share erasure-coded stripes.
     ///
-    /// Each object is committed separately, with its own precondition, and is retried as by
+    /// Each object is committed separately, with its own precondition. Retries work as in
     /// [`Client::put_object`]. The objects are stored concurrently, so if two items have the same
     /// key, either may overwrite the other. If the call as a whole returns an error, no object was
     /// sent.
@@ -109,8 +109,8 @@ impl Client {
         Ok(final_results)
     }
 
-    /// Stores an item with its own PUT. If the item already failed in a batch (`batch_failure`), it
-    /// is sent again only if that failure allows a retry.
+    /// Stores an item with its own PUT. `batch_failure` is set if the item has already failed in a
+    /// batch request. The item is then sent again only if that failure allows a retry.
     async fn put_single_item(
         &self,
         bucket: &str,

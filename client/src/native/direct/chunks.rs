@@ -1,6 +1,6 @@
 //! Manages the caller's buffer during a direct read, in which storage nodes write straight to the
-//! client. The buffer is divided into chunks. Each chunk is exposed through one grant, which is a
-//! revocable permission to write it over RDMA. A grant is given either to one node or to the
+//! client. The buffer is divided into chunks. Each chunk has one grant, which is a revocable
+//! permission to write to the chunk over RDMA. A grant is given either to one node or to the
 //! gateway.
 //!
 //! Invariant: a chunk is verified, granted again or returned to the caller only after its grant has
@@ -25,7 +25,7 @@ pub(super) struct ChunkedBuffer {
     buffer_parts: BufferParts,
     /// The range of the buffer that receives the data.
     destination_range: Range<usize>,
-    /// The chunks that are currently granted, keyed by their offset within `range`.
+    /// The chunks that are currently granted, keyed by their offset within `destination_range`.
     granted_chunks: BTreeMap<u64, GrantedChunk>,
     verified_bytes: usize,
     verified_end_offset: u64,
@@ -111,8 +111,8 @@ impl ChunkedBuffer {
             let GrantedChunk { grant, node_id } = granted_chunk.ok_or_else(unexpected_response)?;
             let data = grant.seal().await;
             if gateway_link.digest_kind.digest(&data).await != expected_digest {
-                // Avoid this node for a while. When the read is retried, the gateway then sends the
-                // node's chunks itself.
+                // Avoid this node for a while, so that on a retry the gateway sends this node's
+                // chunks itself.
                 node_id
                     .into_iter()
                     .for_each(|node| node_links.disconnect_and_back_off(node));
@@ -131,9 +131,9 @@ impl ChunkedBuffer {
         (self.verified_bytes as u64 == self.verified_end_offset).then_some(self.verified_bytes)
     }
 
-    /// Drops the nodes' grants, which starts revoking them. The gateway's grants stay valid. If one
-    /// were revoked while the gateway is writing to it, every call on the gateway connection would
-    /// fail.
+    /// Drops the nodes' grants, which starts revoking them. The gateway's grants stay valid.
+    /// Revoking one while the gateway is writing through it would fail every call on the gateway
+    /// connection.
     pub(super) fn revoke_node_grants(&mut self) {
         self.granted_chunks
             .retain(|_, chunk| chunk.node_id.is_none());

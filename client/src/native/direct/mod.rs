@@ -3,9 +3,8 @@
 //!
 //! A grant gives a peer revocable RDMA write access to client memory. Every read starts by granting
 //! the whole destination range to the gateway. If the gateway chooses a direct read, it leaves that
-//! grant unused, and assigns chunks of the range to nodes. The client then grants each node its
-//! chunks (module `chunks`). It has a separate connection to each node for this (module
-//! `node_links`).
+//! grant unused, and assigns chunks of the range to nodes. The client then grants each chunk to its
+//! node (module `chunks`), over a separate connection to that node (module `node_links`).
 //!
 //! Invariant: when a read returns, even after a timeout, all its grants are revoked. If the read's
 //! future is dropped, the nodes' grants are revoked immediately, and the gateway's grants are
@@ -36,9 +35,9 @@ pub(super) struct ReadResponse {
 
 /// The final check of a read's data.
 ///
-/// After a direct read, each chunk has already been verified. This then holds the chunks' total
-/// length, and only that length is checked. After any other read it holds `None`, and the data is
-/// checked against the response's digest.
+/// After a direct read, this holds the total length of the chunks. Each chunk has already been
+/// verified, so only that length is checked. After any other read, this holds `None`, and the data
+/// is checked against the response's digest.
 pub(super) struct ReadVerifier(Option<usize>);
 
 impl ReadVerifier {
@@ -59,7 +58,8 @@ impl ReadVerifier {
 }
 
 /// Sends a read request, and waits for the response. `grant` gives the gateway write access to
-/// `destination_range` of the destination buffer. Also returns that buffer, unless it could not be reclaimed.
+/// `destination_range` of the destination buffer. Returns the result together with that buffer,
+/// unless the buffer could not be reclaimed.
 pub(super) async fn read(
     link: &Arc<Link>,
     request: Request,

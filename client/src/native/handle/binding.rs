@@ -2,8 +2,8 @@
 //! pins the version, which keeps it readable after an overwrite or a delete. Otherwise the handle
 //! is unpinned, and reads with conditional GETs.
 //!
-//! A request selects a version or a handle with a suffix on the bucket name, called a selector
-//! (`VersionSelector`).
+//! A request names a version or a handle in a suffix of the bucket name. This suffix is called a
+//! selector (`VersionSelector`).
 
 use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Link, RequestEvent, RequestGrants};
@@ -27,8 +27,8 @@ pub(super) type OpenItemResult = Result<(SessionPin, ObjectInfo), Failure>;
 pub(super) enum Binding {
     Pinned(SessionPin),
     Unpinned {
-        /// The bucket name. If the object was opened by version id, it has a selector, as in
-        /// `photos?versionId=…`.
+        /// The bucket name. If the object was opened by version id, a selector follows the name, as
+        /// in `photos?versionId=…`.
         bucket_with_selector: String,
         /// True if the object was opened over HTTP. False if it was opened over RDMA, on a gateway
         /// that is too old to support handles.
@@ -51,8 +51,8 @@ pub(super) struct SessionPin {
     runtime: tokio::runtime::Handle,
 }
 
-/// Returns whether `error`, from a read or open with `If-Match`, means that the version no longer
-/// exists.
+/// Returns whether `error` means that the version no longer exists. The error must come from a read
+/// or an open that used `If-Match`.
 pub(super) fn is_version_gone(error: &Error) -> bool {
     matches!(
         error.code(),

@@ -39,8 +39,9 @@ pub(super) struct LoadedCopy {
 
 enum Source {
     Mapped(Bytes),
-    /// The gateway connection, and the grants that allow RDMA READs of the copy. Each grant covers
-    /// the next `BYTES_PER_READ_GRANT` of the object.
+    /// The gateway connection, and the grants (remote access permissions) that allow RDMA READs of
+    /// the copy. The grants cover consecutive ranges of the object, each `BYTES_PER_READ_GRANT`
+    /// long.
     Granted(Arc<LinkCore>, Vec<Remote>),
 }
 
@@ -65,8 +66,8 @@ impl LoadedCopy {
             ));
         }
         // Register the copy in the connection's `loaded_copies` before sending the request. The
-        // gateway may withdraw the copy right after its response, and that `Withdrawn` message must
-        // not be missed.
+        // gateway may send `Withdrawn` right after its response, and that message must not be
+        // missed.
         let is_withdrawn = Arc::new(AtomicBool::new(false));
         {
             let mut state = link.core.lock_state();
@@ -217,7 +218,7 @@ impl LoadedCopy {
 /// Reads `range` with RDMA READs, and passes each chunk with its offset to `consume`, in order.
 /// `grants` give read access to consecutive ranges of the gateway's memory.
 ///
-/// Posts no READ after the gateway has withdrawn the copy: the gateway is about to revoke the
+/// Posts no READ after the gateway has withdrawn the copy. The gateway is then about to revoke the
 /// grants, and a rejected READ would break the connection.
 async fn rdma_read_granted_range(
     (connection, is_withdrawn): (&Connection, &AtomicBool),

@@ -1,6 +1,6 @@
 //! Opens object handles, each of which reads one version of an object. A handle is normally bound
 //! to a gateway session, which keeps the version readable. If that session ends, the handle reopens
-//! the same version and gets a new binding.
+//! the same version and is bound to the new session.
 
 use super::binding::{Binding, OpenItemResult, SessionPin, is_version_gone};
 use super::{HandleInner, ObjectHandle, permanent_error, replace_locked};
@@ -233,8 +233,9 @@ impl ObjectHandle {
                 self.same_version_conditions(),
             )
         };
-        // Opening by version id needs the `s3:GetObjectVersion` permission. So if the caller gave
-        // no version id, first try the current version, on condition that its ETag is unchanged.
+        // Opening by version id needs the `s3:GetObjectVersion` permission. If the caller gave no
+        // version id, avoid that by first trying the current version, on condition that its ETag is
+        // unchanged.
         let mut result = open_version(inner.options.version.as_deref()).await;
         if result.as_ref().is_err_and(is_version_gone)
             && inner.options.version.is_none()

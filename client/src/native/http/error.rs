@@ -50,8 +50,8 @@ pub(super) fn rejection_from_code(code: String, message: String) -> Refusal {
     }
 }
 
-/// Infers the error code from the status, for responses that carry no code: HEAD responses and
-/// proxy errors.
+/// Infers the S3 error code from the HTTP status. HEAD responses and proxy errors need this,
+/// because they carry no code.
 fn code_for_status(status: StatusCode) -> &'static str {
     match status.as_u16() {
         401 | 403 => "AccessDenied",

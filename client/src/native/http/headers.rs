@@ -107,8 +107,8 @@ pub(super) fn precondition_header(precondition: &Precondition) -> Option<(String
 pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 
 /// Builds the range, condition and checksum-mode headers of a GET or HEAD. Rejects an empty or
-/// inverted range, as a gateway does over RDMA. An HTTP server would instead ignore such a range
-/// and return the whole object.
+/// inverted range, as a gateway does over RDMA. If such a range were sent, the HTTP server would
+/// ignore it and return the whole object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches: if_match,
@@ -120,8 +120,7 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         Tag::Any => "*".to_owned(),
         Tag::OneOf(etags) => format_etag_list(etags),
     };
-    // Clamp positions, because the gateway ignores a `Range` header with a position above
-    // `i64::MAX`.
+    // The gateway ignores a `Range` header with an offset above `i64::MAX`, so clamp the offsets.
     let clamp_to_i64 = |position: u64| position.min(i64::MAX.unsigned_abs());
     let range_header = match options.range {
         Range::All | Range::Part(_) => None,

@@ -1,4 +1,6 @@
-//! The caller's side of one request: it sends the request and its data, and receives the response.
+//! The caller's side of one request, which sends the request and its data, and receives the
+//! response.
+//!
 //! A link is a connection to a gateway. A grant gives the gateway RDMA access to client memory for
 //! one request.
 //!
@@ -104,9 +106,8 @@ impl Call {
         }
     }
 
-    /// Takes the write grant out of a pending request. Call this once the gateway has switched to a
-    /// direct read, in which storage nodes write the data. The gateway then no longer uses the
-    /// grant.
+    /// Takes the write grant out of a pending request. Call this only once the gateway no longer
+    /// uses the grant, because it has assigned the read to storage nodes (a direct read).
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
         let mut state = self.link.core.lock_state();
         state

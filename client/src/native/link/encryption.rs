@@ -1,6 +1,6 @@
 //! Binds the connection's encryption to the login, so that a man in the middle can neither read the
-//! traffic nor downgrade it to plaintext. Transport encryption alone prevents neither attack,
-//! because its handshake does not authenticate the peer. The handshake key is public.
+//! traffic nor downgrade it to plaintext. Transport encryption alone prevents neither attack. Its
+//! handshake uses a well-known key, so it does not authenticate the peer.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -18,7 +18,8 @@ pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting
 }
 
 /// Returns the connection properties that client and gateway both include in their login proofs.
-/// This ties the login to this connection. Fails if it detects a downgrade to plaintext.
+/// Including them ties the login to this connection. Fails if the connection was downgraded to
+/// plaintext.
 pub(super) fn transport_binding(
     connection: &Connection,
     gateway_greeting: &Greeting,

@@ -120,8 +120,8 @@ async fn receive_until_error(core: &LinkCore, frame_verifier: &mut FrameVerifier
                 state.free_slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
-                // `BatchDone` says nothing about whether the gateway is available. For a batch,
-                // that was already recorded from its `ItemResults` messages.
+                // `BatchDone` does not show whether the gateway is available. The batch's
+                // `ItemResults` messages have already updated `unavailable_since`.
                 if !matches!(result, Ok(Response::BatchDone)) {
                     update_unavailable_since(&mut state, is_unavailable(&result));
                 }

@@ -16,8 +16,8 @@ use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client connected to a mock gateway. The mock has given the client one slot (a buffer for a
-/// small PUT), and responds only when a test tells it to. The mock's listener is closed, so
+/// A client connected to a mock gateway. The mock has given the client one slot, which is a gateway
+/// buffer for a small PUT. It responds only when a test tells it to. Its listener is closed, so
 /// reconnecting fails.
 struct MockGatewayFixture {
     client: Client,

@@ -12,9 +12,9 @@ pub(super) const DISK_ID_RANGE_PER_NODE: u32 = 1000;
 /// Appends one `[[target]]` section to a node's configuration for each directory in its `disks`
 /// option.
 ///
-/// A disk listed in `disk_ids` must use the id given there. Any other disk gets its id from the
-/// node at startup. For such a disk, the section holds only a preferred id, derived from the last
-/// number in the directory's path. Earlier releases always used that id.
+/// A disk listed in `disk_ids` must use the id given there. For any other disk, the node chooses
+/// the id at startup, and the section holds only a preferred id. The preferred id is derived from
+/// the last number in the directory's path, and is the id that earlier releases always used.
 pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
     let (disks, capacity, disk_ids_option) = (
         config.remove("disks"),

@@ -7,8 +7,8 @@ use toml::{Table, Value};
 const ENV_VAR_PREFIX: &str = "TENFOUR__";
 
 /// Sets options in `table` from the variables named `TENFOUR__<ROLE>__<OPTION>` or
-/// `TENFOUR__CLUSTER__<OPTION>`. Variables for roles other than `role` are ignored. In a nested
-/// option, `__` also follows the section name, so TLS__KEY sets `tls.key`.
+/// `TENFOUR__CLUSTER__<OPTION>`. Variables for roles other than `role` are ignored. Another `__`
+/// selects a nested option: `TENFOUR__GATEWAY__TLS__KEY` sets `tls.key`.
 pub(super) fn apply_overrides(
     table: &mut Table,
     role: &str,

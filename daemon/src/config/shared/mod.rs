@@ -2,8 +2,9 @@
 //! by host name.
 //!
 //! A host runs up to three roles, each in its own process: metadata replica, storage node and
-//! gateway. A process can also have a file of its own (a per-process file). The shared file is
-//! expanded into that format, so both kinds of file accept the same options.
+//! gateway. Instead of the shared file, a process can use a file of its own (a per-process file).
+//! The shared file is expanded into the per-process format, so both kinds of file accept the same
+//! options.
 
 mod disks;
 mod environment;
@@ -31,7 +32,8 @@ const GATEWAY_PORT: u16 = 9000;
 /// Unix socket on which a storage node serves the gateway that runs on the same host.
 const NODE_SOCKET: &str = "/run/tenfour/node.sock";
 
-/// The parsed per-process file of one role. `ROLE` selects the part of a shared file to read.
+/// The configuration of one role, as parsed from a per-process file. `ROLE` selects the part of a
+/// shared file that supplies the same options.
 pub trait ProcessFile: DeserializeOwned {
     /// The role's subcommand name, as in `tenfour node`.
     const ROLE: &'static str;
@@ -298,8 +300,8 @@ impl SharedConfig {
         cluster
     }
 
-    /// Finds this machine's host by its host name. If no name matches, looks for a host whose name
-    /// is one of this machine's IP addresses. Exactly one such host must exist.
+    /// Finds the entry for this machine by its host name. If no name matches, looks for a host
+    /// whose name is one of this machine's IP addresses. That fallback must match exactly one host.
     pub fn this_host(&self) -> Result<&Host> {
         self.find_host(&hostname()).or_else(|error| {
             let mut local_hosts = self.hosts.iter().filter(|host| {
@@ -391,10 +393,10 @@ impl SharedConfig {
                         .into_iter()
                         .for_each(|replica_id| set_default("replaces", Value::Integer(replica_id)));
                 }
-                // The replica on the host with the lowest id bootstraps the cluster. The minimum
-                // includes replaced hosts, so that no other host ever takes over bootstrapping. A
-                // replica with an explicit `id` option replaces a lost one, so it never bootstraps.
-                // Once the cluster exists, the `bootstrap` option is ignored.
+                // Only the replica on the host with the lowest id bootstraps the cluster. Replaced
+                // hosts count when finding that id, so that no other host ever inherits this task.
+                // A replica with an explicit `id` option replaces a lost one, so it never
+                // bootstraps. Once the cluster exists, the `bootstrap` option is ignored.
                 let lowest_host_id = self
                     .replica_hosts()
                     .chain(&self.replaced_hosts)

@@ -1,5 +1,5 @@
 //! Creates the files of a new single-machine cluster: the cluster key, the root credentials and the
-//! plan. The plan (`cluster.toml`) holds the cluster's fixed settings and its nodes.
+//! plan. The plan (`cluster.toml`) holds the cluster's fixed settings and its node ids.
 
 use super::plan::NODES_MAX;
 use super::{LocalClusterOptions, METADATA_REPLICAS};

@@ -95,7 +95,7 @@ pub struct LocalClusterOptions {
     /// Which requests may use Signature Version 2: `off` (none), `presigned` (presigned URLs only)
     /// or `on` (all).
     pub sigv2_mode: String,
-    /// Destinations for bucket event notifications.
+    /// Targets for bucket event notifications.
     pub event_destinations: Vec<EventsSection>,
     /// Key services for SSE-KMS.
     pub kms: Vec<KmsSection>,
@@ -337,8 +337,8 @@ impl ClusterLayout {
         }
     }
 
-    /// Returns the listen endpoints of each node's shard service: a socket path, an address, or
-    /// both.
+    /// Returns the endpoints on which each node listens for shard traffic. A node gets a Unix
+    /// socket path, a network address, or both.
     fn shard_listen_endpoints(
         &self,
         node_ids: &[u32],

@@ -19,8 +19,8 @@ use std::path::Path;
 pub(super) const NODES_MAX: u32 = 64;
 
 impl ClusterLayout {
-    /// Clears `bootstrap` in the configuration of meta-1, the only replica that ever has it set.
-    /// Then no second cluster is bootstrapped, even if all replicas lose their data.
+    /// Clears `bootstrap` in the configuration of `meta-1`, the only replica that ever has it set.
+    /// This keeps a second cluster from being bootstrapped, even if all replicas lose their data.
     pub fn mark_bootstrapped(&self) -> Result<()> {
         self.write_process_config(
             "meta-1",
@@ -31,9 +31,9 @@ impl ClusterLayout {
         )
     }
 
-    /// Removes the marker files that record a completed bootstrap, and that prevent a second one.
-    /// Called when no node holds data, so that a cluster whose directories were emptied can
-    /// bootstrap again. A replica that still has its data recreates the markers.
+    /// Removes the marker files that record a completed bootstrap, which would otherwise prevent a
+    /// second one. Called when no node holds data, so that a cluster whose directories were emptied
+    /// can bootstrap again. A replica that still has its data recreates the marker files.
     pub(super) fn remove_bootstrap_markers(
         &self,
         replica_name: &str,

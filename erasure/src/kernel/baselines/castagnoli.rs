@@ -1,8 +1,8 @@
 //! A Reed-Solomon encoder that computes CRC-32C in the same pass as the parity. Benchmarks compare
 //! its speed with that of the production encoder, which computes CRC-64/NVME.
 //!
-//! The CRC is computed by folding. Each step advances a 512-bit state by one vector, using
-//! carry-less multiplication, and XORs the next input vector into it.
+//! The CRC is computed by folding. Each step uses carry-less multiplication to shift a 512-bit
+//! state past one vector of input. It then XORs the next input vector into the state.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -60,8 +60,8 @@ impl Checksum<V> for FoldedCrc32c {
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
         // The CRC's initial value is all ones, and must be XORed into the first 4 bytes of the
-        // input. The first call to `fold` advances the state by one 512-bit vector. To compensate,
-        // shift the initial value back by 512 bits.
+        // input. The first call to `fold` shifts the state forward by 512 bits before it adds any
+        // input. To compensate, shift the initial value back by 512 bits.
         const SEED: i64 = multiply_by_x_power(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the CPU supports the instruction set.
         unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }

@@ -44,9 +44,9 @@ impl IsaL {
         Self::load(path, "ec_encode_data", &["ec_init_tables"])
     }
 
-    /// Loads the AVX2 routine, which needs lookup tables in ISA-L's base format. In newer ISA-L
-    /// versions, `ec_init_tables` may build tables in the GFNI format instead, so
-    /// `ec_init_tables_base` is preferred.
+    /// Loads the AVX2 routine, which needs lookup tables in ISA-L's base format. The tables are
+    /// built with `ec_init_tables_base` if the library exports it, because in newer versions
+    /// `ec_init_tables` may build the GFNI format.
     pub(crate) fn avx2(path: &Path) -> Result<Self, IsaLLoadError> {
         Self::load(
             path,
@@ -111,8 +111,8 @@ impl IsaL {
         tables
     }
 
-    /// Multiplies `sources` by the matrix that `tables` was built from: `outputs[n] = Σ
-    /// matrix[n][s] · sources[s]`.
+    /// Multiplies `sources` by the matrix that `tables` was built from. Output `n` is the sum over
+    /// all `s` of `matrix[n][s] · sources[s]`.
     pub(crate) fn product(
         &self,
         tables: &mut IsaLTables,

@@ -61,7 +61,8 @@ impl Words for WordVector {
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
         // MD5's round function G is `(c & !d) | (b & d)`. The two terms have no bits in common, so
-        // they can be added separately. Only the second term depends on `b`.
+        // they can be added separately. The term with `b` is added last, because `b` is the last
+        // operand to become available.
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             self.add(Self(_mm256_andnot_si256(d.0, c.0)))
@@ -104,8 +105,8 @@ impl Words for WordVector {
                         _mm256_loadu_si256(inputs[lane].add(offset + block_half_index * 32).cast());
                     lane += 1;
                 }
-                // Transpose each group of four streams separately. Afterwards, half `h` of
-                // `columns[4*g + w]` holds word `4*h + w` of the streams in group `g`.
+                // Transpose each group of four streams separately. Afterwards, the 128-bit half `h`
+                // of `columns[4*g + w]` holds matrix column `4*h + w` for the streams in group `g`.
                 let mut columns = rows;
                 let mut first_lane = 0;
                 while first_lane < 8 {

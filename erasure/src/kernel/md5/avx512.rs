@@ -1,6 +1,6 @@
 //! MD5 of several independent streams in parallel, with AVX-512. Each of a vector's 16 lanes hashes
-//! a different stream. A rotation takes a single instruction, and so does each of MD5's four round
-//! functions.
+//! a different stream. AVX-512 needs only one instruction for a bit rotation, and only one for each
+//! of MD5's four round functions.
 
 use std::arch::x86_64::{
     __m512i, _mm512_add_epi32, _mm512_i32gather_epi32, _mm512_i32scatter_epi32, _mm512_loadu_si512,
@@ -92,8 +92,8 @@ impl Words for WordVector {
                 rows[lane] = _mm512_loadu_si512(inputs[lane].add(offset).cast());
                 lane += 1;
             }
-            // Transpose each group of four streams separately. Afterwards, quarter `q` of
-            // `columns[4*g + w]` holds word `4*q + w` of the streams in group `g`.
+            // Transpose each group of four streams separately. Afterwards, the 128-bit quarter `q`
+            // of `columns[4*g + w]` holds word `4*q + w` of the streams in group `g`.
             let mut columns = rows;
             let mut first_lane = 0;
             while first_lane < 16 {

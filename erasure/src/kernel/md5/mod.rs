@@ -30,7 +30,7 @@ pub(crate) use portable::{Portable4, compress};
 #[cfg(target_arch = "x86_64")]
 pub(crate) use {avx2::Avx2, avx512::Avx512};
 
-/// The MD5 state (chaining value) of one stream: the words a, b, c and d.
+/// The chaining value of one stream: the words A, B, C and D of RFC 1321.
 pub(crate) type Chain = [u32; 4];
 
 /// Maximum number of streams that any kernel processes in parallel.
@@ -189,19 +189,19 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn splat(value: u32) -> Self {
-        // SAFETY: guaranteed by the caller, as in all methods of this impl.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self(W::splat(value), W::splat(value)) }
     }
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self(self.0.add(other.0), self.1.add(other.1)) }
     }
 
     #[inline(always)]
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             Self(
                 self.0.rotate::<LEFT, RIGHT>(),
@@ -212,25 +212,25 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self(self.0.add_f(b.0, c.0, d.0), self.1.add_f(b.1, c.1, d.1)) }
     }
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self(self.0.add_g(b.0, c.0, d.0), self.1.add_g(b.1, c.1, d.1)) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self(self.0.add_h(b.0, c.0, d.0), self.1.add_h(b.1, c.1, d.1)) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe { Self(self.0.add_i(b.0, c.0, d.0), self.1.add_i(b.1, c.1, d.1)) }
     }
 
@@ -238,7 +238,7 @@ impl<W: Words> Words for Pair<W> {
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         let mut upper_inputs = *inputs;
         upper_inputs.rotate_left(W::LANES);
-        // SAFETY: as above; `upper_inputs` starts with the second vector's inputs.
+        // SAFETY: guaranteed by the caller. `upper_inputs` starts with the second vector's inputs.
         let (lower_words, upper_words) = unsafe {
             (
                 W::load_block(inputs, offset),
@@ -258,7 +258,7 @@ impl<W: Words> Words for Pair<W> {
     unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
         let mut upper_states = *stream_states;
         upper_states.rotate_left(W::LANES);
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             Self(
                 W::gather_state(stream_states, state_word_index),
@@ -269,7 +269,7 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
-        // SAFETY: as above.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             self.0.scatter_state(stream_states, state_word_index);
             stream_states.rotate_left(W::LANES);
@@ -280,6 +280,10 @@ impl<W: Words> Words for Pair<W> {
 }
 
 /// Runs one MD5 round. A round has 16 steps, which update the four state words in turn.
+///
+/// `$function` is the method that adds the round function. `$word_index` maps a step to its message
+/// word. Each `$state_word: $rotation` pair gives the index of the state word that a step updates,
+/// and the number of bits by which that step rotates.
 macro_rules! md5_round {
     ($function:ident, $chain:ident, $words:ident, $first_step:expr, $word_index:expr, $($state_word:tt: $rotation:literal),*) => {
         let mut step = 0;
@@ -355,9 +359,9 @@ unsafe fn advance<W: Words>(
     }
 }
 
-/// Updates the MD5 state of one stream, like [`compress`], and returns the stream's CRC-64/NVME up
-/// to the end of `blocks`. `blocks` must consist of whole MD5 blocks. `previous_crc` is the CRC of
-/// the bytes before `blocks`.
+/// Updates the MD5 state of one stream, like [`compress`], and also extends the stream's
+/// CRC-64/NVME over `blocks`. `blocks` must consist of whole MD5 blocks. `previous_crc` is the CRC
+/// of the bytes before `blocks`. Returns the new CRC.
 pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
@@ -420,8 +424,9 @@ fn advance_padded_lanes(
 /// Defines the MD5 kernel for an instruction set. The calling module must construct `$kernel` only
 /// if the CPU has the required features.
 ///
-/// The kernel uses the vector type `$narrow` if that type has a lane for every stream, and `$wide`
-/// otherwise. `$min_streams` is the value that [`Kernel::min_streams`] returns.
+/// `$narrow` and `$wide` are vector types. A call uses `$narrow` if all its streams fit in that
+/// type's lanes, and `$wide` otherwise. `$min_streams` is the value that [`Kernel::min_streams`]
+/// returns.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $narrow:ty, $wide:ty, min_streams $min_streams:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?

@@ -1,10 +1,10 @@
-//! MD5 of up to 16 independent streams in parallel, with NEON. Four vectors of four lanes each hash
-//! one stream per lane.
+//! MD5 of up to 16 independent streams in parallel, with NEON. It uses four vectors of four lanes
+//! each, with one stream per lane.
 //!
 //! Processing four vectors takes no longer than processing one, because a single vector is limited
-//! by the latency of its dependent instructions. For at most four streams, general-purpose
-//! registers are twice as fast as NEON, so they are used instead. Both estimates come from LLVM's
-//! scheduling models of Neoverse V2 and N1, and were not measured on hardware.
+//! by the latency of its dependent instructions. Up to four streams are hashed in general-purpose
+//! registers instead, which is twice as fast as NEON. Both estimates come from LLVM's scheduling
+//! models of Neoverse V2 and N1, and were not measured on hardware.
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,

@@ -92,7 +92,8 @@ impl<const N: usize> Words for Lanes<N> {
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
         // MD5's round function G is `(c & !d) | (b & d)`. The two terms have no bits in common, so
-        // they can be added separately. Only the second term depends on `b`.
+        // they can be added separately. The term with `b` is added last, because `b` is the last
+        // operand to become available.
         // SAFETY: uses only portable instructions.
         unsafe { self.add(d.and_not(c)).optimization_barrier().add(d.and(b)) }
     }

@@ -1,6 +1,6 @@
 //! Computes the MD5 and the CRC-64/NVME of one stream in a single pass. Each MD5 step depends on
-//! the previous one, which leaves most of the CPU's execution units idle. Those units compute the
-//! CRC at the same time.
+//! the previous one, which leaves most of the CPU's execution units idle. The CRC uses those idle
+//! units.
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_loadu_si128, _mm_set_epi64x, _mm_setzero_si128,
@@ -29,8 +29,8 @@ pub(super) unsafe fn compress_and_fold_crc(
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut lane_states = [*md5_state; LANES_MAX];
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
-    // To continue from `previous_crc`, XOR its complement into the first 8 bytes of the input. A
-    // CRC-64/NVME ends by inverting all bits, and the complement undoes that inversion.
+    // A CRC-64/NVME ends by inverting all bits. To continue from `previous_crc`, undo that
+    // inversion and XOR the result into the first 8 bytes of the input.
     let (mut crc_state, mut pending_initial_crc) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),

@@ -1,7 +1,8 @@
 //! CRC-64/NVME in 512-bit registers.
 //!
-//! Each shard has one register of CRC state. A fold advances that state by one vector, using
-//! carry-less multiplication, and XORs the shard's next vector into it.
+//! Each shard has one register of CRC state, which is updated by folding. A fold shifts the state
+//! past one vector of input, using carry-less multiplication, and then XORs that input into the
+//! state.
 
 use std::arch::x86_64::{
     __m128i, __m512i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_extracti128_si256,
@@ -67,6 +68,9 @@ impl<V: Register512> Checksum<V> for Folded {
     }
 }
 
+/// Builds a vector from four 128-bit lanes. Lanes, and the halves of each lane, are given lowest
+/// first.
+///
 /// # Safety
 /// The CPU must support AVX-512F.
 #[inline(always)]
@@ -78,8 +82,8 @@ pub(in crate::kernel) unsafe fn from_lanes(
 }
 
 /// Folds the next input vector into the CRC state. Each 128-bit lane of `state` is multiplied by
-/// `x^n` modulo the CRC polynomial, and `next_vector` is XORed into the result. `n` is the distance
-/// in bits for which `fold_constants` was computed.
+/// `x^n` modulo the CRC polynomial, and `next_vector` is XORed into the result. `n` is the bit
+/// count that was passed to `crc64::fold_constants`.
 ///
 /// # Safety
 /// The CPU must support AVX-512F and VPCLMULQDQ.

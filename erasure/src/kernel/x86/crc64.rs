@@ -18,8 +18,8 @@ use std::arch::x86_64::{
 /// The CRC-64/NVME polynomial, bit-reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
-/// Returns `value · x^power` modulo the polynomial. `power` may be negative. Bit 63 is the
-/// coefficient of `x^0`.
+/// Returns `value · x^power` modulo the polynomial. `power` may be negative. Values are
+/// bit-reflected, so bit 63 is the coefficient of `x^0`.
 const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
     let mut applied_power = 0;
     while applied_power < power {
@@ -39,8 +39,9 @@ const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
 
 const REFLECTED_ONE: u64 = 1 << 63;
 
-/// Returns one factor for each half of a 128-bit lane. Multiplying by them shifts the lane past
-/// `distance_bits` further message bits, modulo the polynomial.
+/// Returns the two multipliers that fold a 128-bit SIMD lane, one for each 64-bit half. Multiplying
+/// by them shifts the lane past the next `distance_bits` bits of the message, modulo the
+/// polynomial.
 pub(in crate::kernel) const fn fold_constants(distance_bits: i32) -> [i64; 2] {
     [
         multiply_by_x_power(REFLECTED_ONE, distance_bits + 64 - 1).cast_signed(),
@@ -97,6 +98,8 @@ pub(in crate::kernel) unsafe fn reduce_to_crc(folded_state: __m128i) -> u64 {
     }
 }
 
+/// Returns the 128-bit product as two 64-bit halves, low half first.
+///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[inline(always)]

@@ -1,12 +1,13 @@
 //! The Reed-Solomon kernels for x86-64. Two use GFNI, the Galois Field New Instructions, with
 //! 512-bit and 256-bit vectors. The other two use the shuffle instructions of AVX2 and SSSE3.
 //!
-//! With GFNI, a single `gf2p8affineqb` multiplies by a constant in GF(2^8), given that constant as
-//! a bit matrix. `gf2p8mulb` cannot be used, because it has a different field polynomial.
+//! The GFNI kernels multiply by a constant in GF(2^8) with a single `gf2p8affineqb`, which takes
+//! the constant as a bit matrix. `gf2p8mulb` cannot be used, because it has a different field
+//! polynomial.
 //!
-//! Without GFNI, each of a byte's two nibbles is looked up in a table of products with a shuffle
-//! (Plank, Greenan, Miller, "Screaming Fast Galois Field Arithmetic Using Intel SIMD Instructions",
-//! FAST 2013).
+//! The other kernels split each byte into two nibbles, and use a shuffle to look up each nibble in
+//! a table of products. See Plank, Greenan and Miller, "Screaming Fast Galois Field Arithmetic
+//! Using Intel SIMD Instructions", FAST 2013.
 
 pub(super) mod avx2;
 mod crc256;

@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 #[derive(Default)]
 pub(super) struct FullBackupTask {
     join_set: JoinSet<Result<BackupInfo, BackupError>>,
-    /// 0 until the number is allocated.
+    /// The running backup's number, or 0 until that number is allocated.
     backup_number: Arc<AtomicU64>,
-    /// Whether the backup runs at the low background rate. It does if incremental backups were
-    /// possible when it started, because those keep the backups current in the meantime.
+    /// Whether the backup runs at a low rate. A backup is throttled if incremental backups were
+    /// possible when it started, because they protect new changes while it runs.
     is_throttled: bool,
 }
 

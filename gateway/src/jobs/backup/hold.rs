@@ -1,5 +1,5 @@
-//! The backup hold keeps the object data that the newest metadata backup references from being
-//! garbage collected. It does not depend on any one gateway.
+//! The backup hold prevents garbage collection of the object data that the newest metadata backup
+//! references. The hold does not depend on any one gateway.
 //!
 //! Suppose that an object is overwritten after a backup, and then the metadata is lost. The
 //! object's new version is not in the backup. Without the hold, its old data would be gone too.
@@ -34,7 +34,8 @@ pub(super) struct BackupHold {
 }
 
 impl BackupHold {
-    /// Renews the lease, and releases data that was replaced before `newest_backup`.
+    /// Renews the lease, and lets garbage collection free the data that was replaced before
+    /// `newest_backup` was taken.
     pub(super) async fn advance_to_backup(
         &mut self,
         gateway: &Gateway,

@@ -30,9 +30,9 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) =
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The backup hold is released after this many backup intervals without a new backup.
 const HOLD_MAX_INTERVALS: u32 = 6;
-/// Limit on the growth of a full backup's timeout. The timeout is multiplied by the number of
-/// consecutive attempts that did not complete, up to this factor. With a fixed timeout, a backup
-/// that is slower than expected would never complete.
+/// A full backup's timeout is multiplied by the number of consecutive attempts that did not
+/// complete, up to this factor. With a fixed timeout, a backup that is slower than expected would
+/// never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// Lowest expected backup rate, in bytes per second. Used to compute how long to wait for another
 /// gateway's backup to finish.
@@ -51,10 +51,11 @@ impl Drop for BackupScheduler {
 }
 
 impl Gateway {
-    /// Starts a task that takes a metadata backup about every `backup_interval`. With a zero
-    /// interval, the task takes no backups, and only manages the backup hold for manual ones. Each
-    /// backup stays restorable for at least `retention`, unless that would require keeping too many
-    /// full backups.
+    /// Starts a task that takes a metadata backup about every `backup_interval`. If the interval is
+    /// zero, the task takes no backups, and only manages the backup hold for manual ones.
+    ///
+    /// Each backup stays restorable for at least `retention`, unless that would require keeping too
+    /// many full backups.
     pub fn schedule_backups(
         &self,
         backup_interval: Duration,
@@ -89,8 +90,8 @@ struct SchedulerTask {
     retention: Duration,
     observed_backups: ObservedBackups,
     backup_hold: BackupHold,
-    /// The gateway's count of disk-full rejections when the scheduler last released the backup
-    /// hold.
+    /// The number of disk-full rejections that the gateway had counted when the scheduler last
+    /// released the backup hold.
     handled_disk_full_rejections: u64,
     full_backup: FullBackupTask,
     /// Number of a backup that cannot serve as the base of an incremental backup, because no
@@ -112,7 +113,8 @@ struct ObservedBackups {
     /// Backup number of this gateway's most recent failed or cancelled attempt.
     last_failed_number: u64,
     /// The current backoff after a failure, and when it ends. Retries are rate-limited because each
-    /// attempt may leave chunks behind, which are removed only when a backup completes.
+    /// failed attempt may leave backup chunks on the disks. Those are removed only when a backup
+    /// completes.
     backoff: (Duration, Instant),
 }
 
@@ -247,8 +249,8 @@ impl SchedulerTask {
     /// Advances the backup hold to the newest backup. Releases the hold instead if that backup is
     /// older than `HOLD_MAX_INTERVALS` intervals.
     ///
-    /// A failed attempt also creates a hold. If no backup has ever completed, that hold is released
-    /// after the same period.
+    /// A failed backup attempt also creates a hold. If no backup has ever completed, that hold is
+    /// released after the same period.
     async fn update_backup_hold(&mut self, series_status: &SeriesStatus) {
         let (now, backups) = (Instant::now(), &series_status.backup_series.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);

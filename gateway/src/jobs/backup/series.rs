@@ -19,9 +19,9 @@ use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the increments together exceed a fraction of the last full
-/// backup's size. This is the divisor for that fraction. Beyond that size, restoring from a new
-/// full backup is cheaper than applying the increments.
+/// A new full backup is due when the total size of the increments exceeds the size of the last full
+/// backup divided by this value. Beyond that size, restoring from a new full backup is cheaper than
+/// applying the increments.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
@@ -88,9 +88,8 @@ impl SeriesStatus {
             .filter(|(_, log_indexes)| !log_indexes.is_empty())
     }
 
-    /// Whether a full backup is needed. It is if the increments are too many or too large, or if a
-    /// disk was lost since the last full backup. A lost disk matters because repair does not
-    /// rebuild the shards of backups.
+    /// Returns true if the increments are too many or too large, or if a disk was lost since the
+    /// last full backup. A lost disk matters because repair does not rebuild the shards of backups.
     pub(super) fn needs_full_backup(&self, lost_disks: &[DiskId]) -> bool {
         let Some(full_backup) = self.newest_full_backup() else {
             return true;
@@ -115,8 +114,8 @@ impl SeriesStatus {
         self.backup_series.full_backups.retained.last()
     }
 
-    /// Returns the rate limit of a full backup in bytes per second, which depends on whether
-    /// increments continue meanwhile.
+    /// Returns the rate limit of a full backup, in bytes per second. The backup is throttled if
+    /// increments can be taken while it runs, and urgent otherwise.
     pub(super) fn full_backup_rate_limit(&self, can_take_incremental: bool) -> u64 {
         match self.newest_full_backup() {
             Some(full_backup) if can_take_incremental => (full_backup.bytes
@@ -127,7 +126,8 @@ impl SeriesStatus {
     }
 
     /// Returns the time allowed for another gateway's full backup, based on the size of the last
-    /// full backup. If the series has none yet, the size of the largest existing backup is used.
+    /// full backup. If the series has no full backup yet, uses the size of the largest existing
+    /// backup.
     pub(super) fn full_backup_timeout(&self, can_take_incremental: bool) -> Duration {
         let largest_backup_bytes = || {
             self.backup_series

@@ -1,8 +1,8 @@
 //! Decides which gateway delivers a backlog, and when. A backlog is the queue of undelivered event
 //! notifications for one event target, such as a webhook.
 //!
-//! The gateways are ranked for each backlog. The primary (rank 0) delivers immediately, and the
-//! others only if the backlog stalls.
+//! The gateways are ranked for each backlog. The primary (rank 0) delivers immediately. The others
+//! deliver only if the backlog stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -12,11 +12,12 @@ use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
 /// Each time a backlog stalls for this long, the next gateway in rank order also starts delivering
-/// it. This is needed because the primary's configuration may lack the backlog's event target.
+/// it. Takeover is needed because the event target may be missing from the primary's configuration.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// How long a backlog is kept without progress if its event target is no longer configured.
+/// If a backlog's event target is no longer configured, the backlog is discarded after this long
+/// without progress.
 const ABANDONED_BACKLOG_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

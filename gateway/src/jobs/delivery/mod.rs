@@ -2,10 +2,11 @@
 //! delivered at least once, and events for the same object key are delivered in order.
 //!
 //! Each metadata group keeps its undelivered events in an outbox. An outbox has one queue per event
-//! target, called a *backlog*, so an unavailable target delays only its own events. Backlogs are
-//! distributed among the live gateways. Two gateways may briefly deliver the same backlog if one of
-//! them is slow or restarts. Events are then duplicated, but each gateway still sends them in
-//! order.
+//! target, called a *backlog*. An unavailable target therefore delays only its own events.
+//!
+//! Backlogs are distributed among the live gateways. Two gateways may briefly deliver the same
+//! backlog if one of them is slow or restarts. Events are then duplicated, but each gateway still
+//! sends them in order.
 //!
 //! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
@@ -47,7 +48,7 @@ const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
 /// A gateway that has sent no heartbeat for this long is considered dead.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
-/// Number of events that are read from a backlog, and delivered, as one page.
+/// Maximum number of events in a page. A backlog is read and delivered one page at a time.
 const EVENTS_PER_PAGE: u32 = 500;
 /// Number of lanes per backlog. A lane sends its share of a page's events one at a time, and all
 /// lanes run concurrently. Events for the same key use the same lane, which keeps them in order.
@@ -129,8 +130,8 @@ impl DeliveryTask {
         }
     }
 
-    /// Whether events may be pending: a backlog exists, or a bucket has a notification
-    /// configuration.
+    /// Returns true if events may be pending, because a backlog exists or a bucket has a
+    /// notification configuration.
     fn may_have_events(&self) -> bool {
         let config = self.gateway.metadata().config();
         !self.backlogs.is_empty() || !config.buckets_with_document(DOCUMENT_NAME).is_empty()
@@ -219,8 +220,8 @@ impl DeliveryTask {
         Ok(())
     }
 
-    /// Starts delivering a page of a backlog if it is this gateway's turn. If the backlog's event
-    /// target no longer exists, starts discarding a page instead.
+    /// Starts delivering a page of a backlog, if this gateway should deliver it now. If the
+    /// backlog's event target no longer exists, starts discarding a page instead.
     fn start_page_if_due(&mut self, backlog_id: BacklogId, backlog: EventBacklog) {
         let now = Instant::now();
         let state = self
@@ -337,8 +338,8 @@ struct PageWorker<'a> {
 struct LaneOutcome {
     accepted_event_numbers: Vec<u64>,
     rejected_event_numbers: Vec<u64>,
-    /// Errors by event sequence number: one for each rejected event, and one for the event that
-    /// stopped the lane.
+    /// The errors, each with its event's sequence number. There is one for each rejected event, and
+    /// one for the event that stopped the lane.
     errors: Vec<(u64, SendError)>,
 }
 
@@ -430,9 +431,9 @@ impl PageWorker<'_> {
         })
     }
 
-    /// Sends a lane's events in order, and stops at the first failure. However, the lane continues
-    /// past an event that the target has kept rejecting for a long time (see
-    /// [`RejectedEvents::is_overdue`]).
+    /// Sends a lane's events in order, and stops at the first failure. The exception is an event
+    /// that the target has kept rejecting for a long time (see [`RejectedEvents::is_overdue`]). The
+    /// lane continues past such an event.
     async fn send_lane(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<GatewayCounters>) = (
             &self.gateway.state.event_targets,

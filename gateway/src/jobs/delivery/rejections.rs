@@ -1,6 +1,6 @@
-//! Tracks events that an event target rejects while it accepts others. An event target is a
-//! destination of bucket notifications. Such events are eventually dropped, because they would
-//! otherwise block later events forever.
+//! Tracks the events that an event target rejects while it accepts others. Such events are
+//! eventually dropped, because they would otherwise block later events forever. An event target is
+//! a destination of bucket notifications, such as a webhook.
 //!
 //! A rejection alone is not enough to drop an event. The target must also have accepted another
 //! event. A target with a wrong token or address rejects everything, and then all events must wait
@@ -8,8 +8,8 @@
 //!
 //! If all remaining events are queued behind a rejected event, the target gets no chance to accept
 //! one. An event that has been rejected often enough and for long enough is therefore considered
-//! overdue (`RejectedEvents::is_overdue`). The events behind it are then sent ahead of it, until
-//! one of them fails.
+//! overdue (`RejectedEvents::is_overdue`). Later events are then sent even though it is
+//! undelivered, until one of them fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,9 +38,8 @@ struct RejectionHistory {
 }
 
 impl RejectedEvents {
-    /// Whether the event's next rejection would reach both thresholds for dropping it:
-    /// `REJECTIONS_BEFORE_DROP` and `REJECTED_DURATION_BEFORE_DROP`. Later events may then be sent
-    /// ahead of it.
+    /// Whether the event's next rejection would reach both `REJECTIONS_BEFORE_DROP` and
+    /// `REJECTED_DURATION_BEFORE_DROP`. Later events may then be sent ahead of it.
     pub(super) fn is_overdue(&self, event_number: u64, now: Instant) -> bool {
         let is_overdue = |history: &RejectionHistory| {
             history.rejection_count + 1 >= REJECTIONS_BEFORE_DROP
@@ -63,7 +62,7 @@ impl RejectedEvents {
             .copied()
             .filter(|number| self.is_overdue(*number, now))
             .collect();
-        // An acceptance counts only against events that were already rejected in an earlier
+        // Set `target_accepts_others` only for events that were already rejected in an earlier
         // attempt. If an event is first rejected now, the others may have been accepted just before
         // the target started to reject everything.
         self.histories

@@ -19,9 +19,9 @@ use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
 /// A bucket and a snapshot of its lifecycle rules.
 ///
-/// Its `Authorize` implementation denies a removal if the bucket's current rules differ from the
-/// snapshot. Once a rule change has been acknowledged, a removal based on the old rules therefore
-/// cannot commit.
+/// The `Authorize` implementation denies a removal if the bucket's current rules differ from the
+/// snapshot. A removal that is based on old rules therefore cannot commit after a rule change has
+/// been acknowledged.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -125,9 +125,10 @@ impl ExpiredItem {
         let tags = lifecycle_config
             .uses_tags()
             .then(|| entry.attributes.tags.clone());
-        // Predict whether this expiry creates a delete marker, because notification rules
-        // distinguish the two kinds of expiry. The prediction only selects the rule. The metadata
-        // group makes the actual decision, and sets the event's final kind.
+        // Predict whether this expiry creates a delete marker, because notification rules treat
+        // that as a separate kind of event. The prediction is used only to select the notification
+        // rule. The metadata group decides whether a marker is created, and sets the event's final
+        // kind.
         let creates_delete_marker = is_current_version && bucket.is_versioned();
         let event_kind = if creates_delete_marker {
             EventKind::ExpiredMarkerCreated
@@ -163,7 +164,7 @@ impl ExpiredItem {
 
 impl LifecycleScanner {
     /// Commits the removal of a version or upload. Returns false if nothing was removed, for
-    /// example because it has changed since the scan.
+    /// example because the item has changed since the scan.
     pub(super) async fn remove_expired(
         &self,
         bucket_with_rules: &BucketWithRules,

@@ -21,8 +21,8 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, sleep};
 
-/// After each page, the scan pauses for this multiple of the page's query time, plus
-/// `REMOVAL_PAUSE_FACTOR` times the time spent on its removals.
+/// The pause after each page is its query time multiplied by this factor, plus its removal time
+/// multiplied by `REMOVAL_PAUSE_FACTOR`.
 const QUERY_PAUSE_FACTOR: u32 = 9;
 const REMOVAL_PAUSE_FACTOR: u32 = 1;
 /// Maximum pause between pages.
@@ -30,8 +30,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent removals. The metadata service batches commands that arrive
 /// together.
 const CONCURRENT_REMOVALS_MAX: usize = 16;
-/// Interval at which the scan saves its progress (a checkpoint). Tests may shorten the lifecycle
-/// day. The interval then shrinks, so that a day has at least `CHECKPOINTS_PER_DAY` checkpoints.
+/// Interval between checkpoints, at which the scan saves its progress. If a test shortens the
+/// lifecycle day, the interval shrinks so that a day has at least `CHECKPOINTS_PER_DAY`
+/// checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINTS_PER_DAY: u32 = 20;
 
@@ -242,8 +243,8 @@ impl<'a> DailyScan<'a> {
         Ok((response.response, started_at.elapsed()))
     }
 
-    /// Removes the expired versions or uploads that were found in a page of `row_count` rows, and
-    /// then pauses.
+    /// Removes the expired versions or uploads that were found in one page, and then pauses.
+    /// `row_count` is the number of rows that the page had.
     async fn remove_and_pause(
         &mut self,
         bucket_with_rules: &BucketWithRules,

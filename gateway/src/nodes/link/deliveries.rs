@@ -1,5 +1,6 @@
-//! A *delivery* is a request that asks a storage node to write a chunk into a client's memory.
-//! Deliveries make up a *direct read*, in which the data bypasses the gateway.
+//! A *delivery* is a request that asks a storage node to write a chunk of object data into a
+//! client's memory. Deliveries make up a *direct read*, in which the data bypasses the gateway. The
+//! caller labels each delivery with a number (its *tag*), which is returned with the response.
 //!
 //! Deliveries are tracked separately from other requests, because their duration depends on the
 //! client. A stalled client must neither make a node look slow nor use up the connection's request

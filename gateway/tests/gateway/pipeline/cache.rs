@@ -1,5 +1,5 @@
-//! Tests the gateway's read cache, whose entries are identified by object version, not by object
-//! key.
+//! Tests the gateway's read cache. Its entries belong to one version of an object, so an overwrite
+//! never makes them stale.
 
 use crate::support::harness::{
     AllowAll, Cluster, assert_reads_back, object_destination, pseudo_random_bytes, put, read,
@@ -148,9 +148,9 @@ async fn partly_cached_object_is_read_from_both_cache_and_nodes() {
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(read(&gateway, "weights", range).await.unwrap() == body[start..end]);
     };
-    // The cache admits a range on its second read, so read this one twice. The range spans two
-    // stripes, and is not aligned to cache pages. The read of the whole object below then hits the
-    // pages cached here.
+    // The gateway caches a range only on its second read, so read this one twice. The range spans
+    // two stripes, and is not aligned to cache pages. The next read, of the whole object, then hits
+    // the pages cached here.
     for _ in 0..2 {
         assert_range_reads_back((7 << 20) + 5, (13 << 20) - 9).await;
     }

@@ -26,8 +26,8 @@ const MIB: usize = 1 << 20;
 /// Plaintext bytes in a full stripe.
 const STRIPE_PLAINTEXT_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKAGE_PLAINTEXT_BYTES;
 
-/// A request body to encrypt: the plaintext, its data key, and the address range of the gateway's
-/// buffer pool. Nodes can access that pool, so it must never hold plaintext.
+/// A request body to encrypt. The fields are the plaintext, its data key, and the address range of
+/// the gateway's buffer pool. Nodes can access that pool, so it must never hold plaintext.
 struct BodyToEncrypt(TestBody, DataKey, Range<usize>);
 
 #[async_trait::async_trait]

@@ -11,8 +11,8 @@ use tenfour_types::ObjectKey;
 
 const BODY_BYTES: usize = 3 << 20;
 
-/// PUTs and GETs an object, and returns the names of the transports that carried its shards, as
-/// (PUT, GET).
+/// PUTs and GETs an object. Returns the names of the transports that carried its shards during the
+/// PUT, and during the GET.
 async fn transports_used_by_put_and_get(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pseudo_random_bytes(7, BODY_BYTES);
     let put_result = put(gateway, key, body.clone()).await.unwrap();

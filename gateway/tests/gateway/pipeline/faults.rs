@@ -2,8 +2,9 @@
 //! data.
 //!
 //! A stripe has up to 10 data shards and 4 parity shards. Its placement group assigns each shard a
-//! home disk. If the home disk fails or is slow, the gateway writes the shard to a substitute disk.
-//! The stripe's metadata row records each such shard in `overrides`.
+//! home disk. If the home disk fails, the gateway writes the shard to a substitute disk. It also
+//! does so if the home disk is slow, which is called hedging. The stripe's metadata row lists the
+//! shards on substitute disks in `overrides`.
 
 use crate::support::harness::{
     AllowAll, Cluster, TestBody, assert_reads_back, object_destination, pseudo_random_bytes, put,
@@ -254,8 +255,8 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     let gateway = cluster.start_gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // The delay is much longer than a 25 MiB PUT takes on a busy machine. The test therefore fails
-    // if the PUT waits for this disk even once.
+    // The delay is much longer than a 25 MiB PUT takes, even on a busy machine. A slow PUT
+    // therefore means that it waited for this disk.
     cluster.set_flush_delay(6, Duration::from_secs(6));
     let started_at = Instant::now();
     put(&gateway, "object", pseudo_random_bytes(2, 25 * MIB))
@@ -315,9 +316,9 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
     // Prevent hedging, however slow the machine is.
     (config.min_hedge_delay, config.max_hedge_delay) =
         (Duration::from_secs(20), Duration::from_secs(20));
-    // Each node guarantees one staging slot (a receive buffer for shards) to every gateway, and
-    // shares out the rest. The first two gateways take all the shared slots, so the third gets only
-    // its guaranteed one.
+    // A staging slot is a node's receive buffer for one shard. Each node guarantees one slot to
+    // every gateway, and keeps the rest in a shared pool. The first two gateways exhaust that pool,
+    // so the third gets only its guaranteed slot.
     let _other_gateways = [cluster.start_gateway().await, cluster.start_gateway().await];
     let gateway = cluster.start_gateway_with(config).await;
     for seed in 0..4 {
@@ -370,8 +371,8 @@ async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.set_flush_delay(4, Duration::from_secs(12));
     let cluster_map = gateway.metadata().map();
-    // Finds the stripe's shard whose home disk is `disk_id`, and returns whether it was written
-    // there rather than to a substitute disk. Returns `None` if the stripe has no such shard.
+    // Returns whether the shard whose home disk is `disk_id` was written there, rather than to a
+    // substitute disk. Returns `None` if the stripe has no such shard.
     let is_on_home_disk = |row: &StripeRow, disk_id| {
         let shard_index = row
             .shards()
@@ -419,8 +420,8 @@ async fn four_hung_nodes_do_not_block_requests() {
     let gateway = cluster.start_gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 10 * MIB).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // The hang is much longer than all the requests take on a busy machine. The test therefore
-    // fails if a request waits for a hung node even once.
+    // The hang is much longer than all the requests take, even on a busy machine. The test
+    // therefore fails if any request waits for a hung node.
     let hang_duration = Duration::from_secs(12);
     let hung_disk_ids = [1, 4, 6, 12];
     for disk_id in hung_disk_ids {

@@ -1,6 +1,6 @@
 //! Tests writes to a cluster with full disks. A shard whose disk is full goes to a substitute disk,
 //! so a stripe may span fewer nodes than usual. A PUT is rejected if its stripes would then not
-//! survive the loss of two nodes. If many nodes are down, surviving the loss of one node is enough.
+//! survive the loss of two nodes. That requirement drops to one node if many nodes are down.
 
 use crate::support::harness::{Cluster, assert_reads_back, pseudo_random_bytes, put};
 use tenfour_gateway::Gateway;
@@ -19,8 +19,9 @@ fn fill_disks(cluster: &Cluster, disk_ids: std::ops::RangeInclusive<u32>) {
 }
 
 /// Stores objects until a PUT is rejected, or until some stripe has at least
-/// `min_substituted_shards` shards on substitute disks. Returns the rejected PUT's error, if any. A
-/// stripe has at most 14 shards, so pass 15 to continue until a PUT is rejected.
+/// `min_substituted_shards` shards on substitute disks. Returns the rejected PUT's error, if any.
+///
+/// To continue until a PUT is rejected, pass 15, which is more shards than a stripe has.
 async fn store_until_substitutes_used(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -114,7 +115,8 @@ async fn put_is_rejected_for_full_disks_but_not_for_down_nodes() {
         .await
         .unwrap();
     assert_eq!(min_node_loss_tolerance(&cluster).await, Some(1));
-    // A stripe survives one node loss whether it spans five nodes or four.
+    // With disk 0 full, stripes span four nodes instead of five. They still survive one node loss,
+    // so PUTs succeed.
     fill_disks(&cluster, 0..=0);
     let mut stored_keys = Vec::new();
     assert!(

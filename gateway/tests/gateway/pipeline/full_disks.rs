@@ -12,8 +12,8 @@ const OBJECT_BYTES: usize = 10 << 20;
 
 /// Makes a disk full, and then stores objects until a PUT is rejected. Returns that PUT's error.
 ///
-/// If no stripe used substitute disks before the call, a rejection is not expected. In that case,
-/// stops as soon as two stripes use substitutes, and returns `None`.
+/// For the first full disk, no stripe uses substitute disks yet, and no rejection is expected. The
+/// function then returns `None` as soon as two stripes use substitutes.
 async fn fill_disk_and_store_objects(
     cluster: &Cluster,
     gateway: &Gateway,

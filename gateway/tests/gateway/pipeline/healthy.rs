@@ -579,7 +579,8 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // The memory pool holds only two full stripes, plus the gateway's spare buffers. A slow upload
-    // takes 10 s per stripe, which is longer than `memory_timeout`.
+    // takes 10 s per stripe, which is longer than other requests wait for memory
+    // (`memory_timeout`).
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.start_gateway_with(config).await;
@@ -668,16 +669,15 @@ async fn slow_steady_readers_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    // The slow readers would not free enough memory within this timeout, so the gateway has to
-    // reclaim memory from them.
+    // The slow readers would not release enough memory within this timeout on their own, so the
+    // gateway has to reclaim it from them.
     config.memory_timeout = Duration::from_secs(30);
     let gateway = cluster.start_gateway_with(config).await;
     let body = pseudo_random_bytes(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    // Client connections may hold only a limited share of the memory pool. Keep enough chunks
-    // allocated to reach that limit. Later readers then receive copies of the data instead of pool
-    // buffers.
+    // Response chunks may hold only a limited share of the memory pool. Hold enough chunks here to
+    // reach that limit. Later readers then receive copies of the data instead of pool buffers.
     let mut object_reader = gateway
         .get(&AllowAll, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await

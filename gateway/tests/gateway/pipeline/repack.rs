@@ -1,6 +1,6 @@
 //! Tests repacking, which moves small objects into new shared stripes. An object is moved if it is
-//! alone in its stripe, or if its stripe holds mostly deleted data. These tests call their small
-//! objects images.
+//! alone in its stripe, or if its stripe holds mostly deleted data. An "image" in these tests is an
+//! object of `SMALL_OBJECT_BYTES`.
 
 use crate::support::harness::{
     AllowAll, Cluster, TestBody, assert_reads_back, pseudo_random_bytes, put,

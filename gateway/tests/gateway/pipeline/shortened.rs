@@ -1,6 +1,5 @@
-//! Tests shortened stripes, which have fewer than 10 data shards. They are used in two cases: for a
-//! small object that shares its stripe with no other, and for all objects in clusters with few
-//! nodes.
+//! Tests shortened stripes, which have fewer than 10 data shards. A small object that is alone in
+//! its stripe gets one. In a cluster with few nodes, all objects do.
 //!
 //! Also tests restriping, which rewrites an object with fewer data shards per stripe.
 
@@ -21,9 +20,9 @@ const MIB: usize = 1 << 20;
 
 /// Sets the number of node losses that the cluster must survive.
 ///
-/// A placement group has one slot per shard, which names the disk for that shard. This change moves
-/// some slots to other disks. The test nodes run no repair, so this function marks the moves as
-/// complete without copying any data.
+/// A placement group has one slot per shard, and each slot names the disk for that shard. Changing
+/// the setting moves some slots to other disks. The test nodes run no repair, so this function
+/// marks the moves as complete without copying any data.
 async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
     cluster
         .run_cluster_command(ClusterCommand::SetToleratedNodeLosses { node_losses })
@@ -118,9 +117,9 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     let mut cluster = Cluster::start(4, 1).await;
-    // Tolerating two node losses requires 4+4 stripes (data + parity shards). Set that tolerance
-    // while the cluster is empty, so that no slots have to move when it is set again later. Then
-    // lower the tolerance, so that the object is stored in 10+4 stripes.
+    // Tolerating two node losses requires stripes of 4 data and 4 parity shards. Set that tolerance
+    // once while the cluster is empty, so that no slots have to move when the test restores it
+    // below. Then lower the tolerance, so that the object is stored with 10 data shards per stripe.
     set_tolerated_node_losses(&cluster, 2).await;
     set_tolerated_node_losses(&cluster, 1).await;
     let read_renewal_interval = Duration::from_millis(50);

@@ -1,5 +1,5 @@
 //! Tests a gateway whose cached cluster map is stale. The map lists the placement groups. Each
-//! group has one slot per shard, which names the disk for that shard.
+//! placement group has one slot per shard, and each slot names the disk for that shard.
 
 use crate::support::harness::{Cluster, round_trip};
 use std::sync::atomic::Ordering;

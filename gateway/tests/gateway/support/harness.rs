@@ -53,8 +53,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster with `replica_count` metadata replicas, and a bucket named `bucket`. Its
-    /// nodes are reached over shared memory.
+    /// Starts a cluster whose nodes are reached over shared memory. It has `replica_count` metadata
+    /// replicas, and one bucket, which is named "bucket".
     pub async fn start(node_count: u32, replica_count: u64) -> Self {
         Self::start_with_options(
             node_count,
@@ -283,8 +283,9 @@ impl Cluster {
         let mut config =
             GatewayConfig::new(CLUSTER_ID, cluster_key(), self.metadata_addresses.clone());
         config.fabric = Fabric::Only(Provider::Shm);
-        // The hedge delay is how long the gateway waits for a slow node before it tries another.
-        // Use a long one, because test machines can be slow. Tests of hedging set their own.
+        // The hedge delay is how long the gateway waits for a slow node before it tries another
+        // node. Use a long delay, because test machines can be slow. Tests of hedging set their own
+        // delay.
         config.min_hedge_delay = Duration::from_secs(1);
         // Disable the cache, so that reads reach the nodes. Cache tests enable it.
         config.cache_bytes = 0;

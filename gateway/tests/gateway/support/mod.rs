@@ -17,12 +17,11 @@ use tenfour_s3::{HttpConfig, Server};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Users of the in-memory reference backend (`Model`). Alice owns the test buckets, and Bob owns
-/// none.
+/// The access key and secret key of each test user. Alice owns the test buckets, and Bob owns none.
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 pub const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 
-/// An HTTP server on an ephemeral port, backed by the in-memory reference model.
+/// An HTTP server on an ephemeral port. It serves from `Model`, an in-memory backend.
 pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,

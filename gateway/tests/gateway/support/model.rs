@@ -32,7 +32,7 @@ use tenfour_types::{
     MetaGroupId, ObjectKey, UploadId, VersionId, VersionRef,
 };
 
-/// Reads of keys with this suffix fail at their last chunk.
+/// Reading an object whose key has this suffix fails at the last chunk of its data.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
 /// A write to a key with this suffix fails if any read of the request body takes longer than
 /// `SHORT_TIMEOUT`. This simulates a PUT that fails to store one stripe while it is still receiving
@@ -306,8 +306,8 @@ impl Model {
                 Ok(IndexSuccess::Deleted { existed })
             }
             // The model has no versioning, so each key has only its null version. `conditions`
-            // holds the same precondition as `DeleteObject` has, plus optional checks of the
-            // object's size and modification time.
+            // holds the same kind of precondition as `DeleteObject`. It may also require a given
+            // object size and modification time.
             IndexCommand::DeleteVersion {
                 bucket,
                 key,

@@ -1,5 +1,5 @@
-//! Test support for S3 over RDMA: a server that runs on any backend, SDK clients, and raw clients
-//! that can violate the protocol.
+//! Test support for the native RDMA protocol. Provides a server that runs on any backend, SDK
+//! clients, and raw clients that can violate the protocol.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -156,9 +156,9 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// Repeats `attempt` until it returns true. Use it for outcomes that a loaded machine can prevent.
-/// For example, a node may be too slow to write a chunk directly to the client, so the gateway
-/// sends the chunk instead.
+/// Repeats `attempt` until it returns true. Use it when a single attempt can fail just because the
+/// machine is busy. For example, a node may be too slow to write a chunk directly to the client, so
+/// the gateway sends the chunk instead.
 pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bool) {
     let start_time = Instant::now();
     while !attempt().await {

@@ -3,10 +3,10 @@
 //! unsupported, or serves it without using the token. A rejected request must store nothing, and
 //! must leave existing objects and uploads unchanged.
 //!
-//! Control requests set up and end RDMA sessions. They belong to one of two protocols: `s3rdma-rc`,
-//! or that of AMD's hipObject library.
+//! The tests also cover control requests, which set up and end RDMA sessions. There are two control
+//! protocols: `s3rdma-rc`, and the protocol of AMD's hipObject library.
 //!
-//! The backend is the in-memory reference model.
+//! The backend is `Model`, which keeps objects in memory.
 
 use super::{
     DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_photos_bucket, create_upload, queue_pair_token,

@@ -2,11 +2,11 @@
 //! the data over plain HTTP. Each transfer's HTTP request carries a token, which describes the
 //! client's memory.
 //!
-//! The tests cover both public protocols:
+//! The tests cover both protocols:
 //!
 //! - `s3rdma-rc` uses a long-lived RDMA connection.
-//! - The protocol of AMD's hipObject library negotiates each transfer separately, with a `prepare`
-//!   request and a `ready` request. The client uses it in `put_agreed` and `get_agreed`.
+//! - The protocol of AMD's hipObject library negotiates each transfer separately, with a "prepare"
+//!   request and a "ready" request. `put_agreed` and `get_agreed` use this protocol.
 // Without the `verbs` feature, the RDMA types that these tests pass to `drop` have no destructor,
 // which would trigger this lint.
 #![allow(clippy::drop_non_drop)]
@@ -122,8 +122,8 @@ async fn wait_for_sessions_to_end(server: &ModelServer) {
     .await;
 }
 
-/// Sends a PUT whose token describes `size` bytes at `remote_address`, whether or not the client
-/// has exposed that memory.
+/// Sends a PUT whose token describes `size` bytes at `remote_address`. Does not check that the
+/// client has exposed that memory to the gateway.
 async fn put_with_token(
     server: &ModelServer,
     connection: &TokenConnection<'_>,
@@ -189,7 +189,7 @@ async fn round_trip_objects(
             "{hipobject_key} over HTTP"
         );
         drop(body);
-        // Read each object back with the other protocol.
+        // Read each object back with the protocol that was not used to write it.
         let buffer = client.buffer(size + 7).await.unwrap();
         let get_result = connection
             .get_object(bucket, &hipobject_key, buffer, None)
@@ -646,9 +646,10 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         drop(grant);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
-        // One client closes its queue pair without disconnecting. Another, using hipObject, sends
-        // the `prepare` request but never the `ready` request. The gateway has allocated a buffer
-        // for that upload. It must revoke the client's write access to the buffer, and free it.
+        // One client closes its queue pair without sending a disconnect request. Another client
+        // starts a hipObject PUT with a "prepare" request, but never sends the "ready" request. The
+        // gateway has already allocated a buffer for that PUT. It must revoke the client's write
+        // access to the buffer, and free the buffer.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
@@ -677,8 +678,8 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
 }
 
 /// Asks the gateway to connect to a new local queue pair, but leaves the local end unconnected. The
-/// gateway's RDMA operations therefore stall until the caller connects it. Returns the local queue
-/// pair and the gateway's response, which describes the gateway's queue pair.
+/// gateway's RDMA operations therefore stall until the caller connects the local end. Returns the
+/// local queue pair, and a response that describes the gateway's queue pair.
 async fn open_half_connected_queue_pair(
     server: &ModelServer,
     domain: &ForeignDomain,
@@ -809,9 +810,10 @@ fn open_raw_domain() -> ForeignDomain {
     .unwrap()
 }
 
-/// A hipObject PUT that the test drives step by step, so that it can violate the protocol. The
-/// client chooses a number (the cookie) in the `prepare` request. It must repeat the cookie in the
-/// `ready` request, and as the immediate value of its RDMA WRITE.
+/// A hipObject PUT that the test drives step by step, so that the test can violate the protocol.
+///
+/// The client chooses a number (the cookie) and sends it in the "prepare" request. It must repeat
+/// the cookie in the "ready" request, and as the immediate value of its RDMA WRITE.
 struct PreparedTransfer {
     domain: ForeignDomain,
     queue_pair: ForeignPair,
@@ -993,8 +995,8 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         ] {
             assert_transfer_fails(fault).await;
         }
-        // Another user's `ready` request fails as if the session did not exist. A `ready` request
-        // from the session's owner with the wrong cookie ends the session before any data is
+        // If another user sends the "ready" request, it fails as if the session did not exist. If
+        // the session's owner sends it with the wrong cookie, the session ends before any data is
         // written.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let other_user_request = TestRequest {
@@ -1041,7 +1043,8 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             vec![7; size]
         );
         transfer.assert_cannot_write().await;
-        // The sessions of the unused transfers to `/photos/other` time out.
+        // Each fault case above also prepared a transfer to `/photos/other` and never used it. Wait
+        // for those sessions to time out.
         wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })

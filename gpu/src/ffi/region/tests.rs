@@ -208,7 +208,8 @@ fn dma_buf_exposes_the_same_bytes() {
         .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
     let dma_buf = inner_region.export_dma_buf().unwrap();
-    // The mock driver reports where the exported range starts by setting the file position.
+    // The mock driver's DMA-BUF is a file whose current position marks the start of the exported
+    // range.
     let mut file = File::from(dma_buf.file);
     let start_offset = file.stream_position().unwrap() + dma_buf.offset;
     let mut read_back = vec![0; 9_000];

@@ -7,8 +7,9 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{DiskId, MetaGroupId};
 
-/// Holder name of the backup lease. While that lease is held, object data referenced by the newest
-/// metadata backup is not deleted. Unlike other leases, it belongs to no gateway.
+/// Holder name of the backup lease. A lease protects object data from garbage collection. Gateways
+/// hold all other leases, but this one protects the data that the newest metadata backup
+/// references.
 pub const BACKUP_LEASE_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups that are retained while the cluster feature level is below 3. Older
 /// backups are deleted from the disks.
@@ -34,7 +35,7 @@ impl BackupCatalog {
         self.retained.last()
     }
 
-    /// Returns the highest number of any complete backup. This can differ from the number of
+    /// Returns the highest number of any complete backup. That is not always the number of
     /// [`BackupCatalog::newest`], because a slow full backup can finish after incremental ones that
     /// started later.
     pub fn highest_number(&self) -> u64 {
@@ -47,7 +48,7 @@ impl BackupCatalog {
 
     /// Returns whether the backup's data may be deleted from the disks. That is the case if the
     /// backup is not retained, and a backup with a higher number is complete. A backup in progress
-    /// is therefore safe as long as no later one completes.
+    /// is therefore not deleted unless a later one completes first.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number < self.highest_number()
             && self
@@ -80,16 +81,16 @@ pub struct BackupSeries {
 }
 
 impl BackupSeries {
-    /// Like [`BackupCatalog::is_obsolete`], but also protects the most recently started full
-    /// backup. A full backup can run for hours, while incremental backups with higher numbers
-    /// complete.
+    /// Like [`BackupCatalog::is_obsolete`], but never true for the most recently started full
+    /// backup. A full backup can run for hours, and incremental backups with higher numbers
+    /// complete in the meantime.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number != self.full_backups.last_started_number
             && self.backups.is_obsolete(backup_number)
     }
 
-    /// Whether the most recently started full backup has not completed. It is either still running,
-    /// or has failed and has not been retried yet.
+    /// Returns whether the most recently started full backup is incomplete. Such a backup is either
+    /// still running, or has failed and has not been retried yet.
     pub fn is_full_in_progress(&self) -> bool {
         self.full_backups.last_started_number
             > self
@@ -105,12 +106,12 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started_number: u64,
-    /// Number of the highest complete backup at the time when the latest full backup started.
+    /// The highest number of any backup that was complete when the latest full backup started.
     /// Incremental backups based on that full backup have higher numbers.
     pub started_after_number: u64,
-    /// Random id of the newest backup's series. A series is a chain of backups, and an incremental
-    /// backup builds only on its own series. The id is 0 just after a restore, which forces the
-    /// next backup to be a full one.
+    /// Random id of the series to which the newest backup belongs. A series is a chain of backups.
+    /// An incremental backup can build only on backups of the same series. A restore resets the id
+    /// to 0, which forces the next backup to be a full one.
     pub series_id: u128,
     /// Sorted by number.
     pub retained: Vec<FullBackup>,
@@ -129,7 +130,8 @@ pub struct FullBackup {
     pub lost_disks: Vec<DiskId>,
 }
 
-/// The report of a completed backup. Used from cluster feature level 3 on.
+/// Describes a completed backup, so that it can be added to the catalog. Used from cluster feature
+/// level 3 on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedBackup {
     pub backup: BackupInfo,

@@ -2,13 +2,13 @@
 //! Group 0 holds the cluster map, buckets, users and leases. The other groups hold objects.
 //!
 //! The *config* is the set of buckets and users that requests are authorized against. Each change
-//! to it increments the [`ConfigVersion`]. The change is acknowledged only after every other
-//! metadata group has committed a *fence*. A fence is an entry in a group's own Raft log that
-//! announces the change.
+//! to it increments the [`ConfigVersion`]. Group 0 forwards the change to every other group as a
+//! *fence*, which is a numbered entry in that group's own Raft log. The change is acknowledged only
+//! after all groups have committed the fence.
 //!
-//! Every response from a metadata group carries that group's config version. The gateway compares
-//! it with its cached version. Without querying group 0, the gateway thus notices every change that
-//! was acknowledged before its request started.
+//! Every response from a metadata group carries that group's config version, which the gateway
+//! compares with its cached version. The gateway thus notices every change that was acknowledged
+//! before its request started. It does not need to query group 0 for that.
 //!
 //! There are two kinds of slot. Object keys hash to *key slots*, which are assigned to metadata
 //! groups. A *placement group slot* assigns one shard index of a placement group to a disk.
@@ -69,9 +69,10 @@ pub enum ClusterCommand {
     },
     /// Registers a node and its disks. A node sends this at every startup.
     ///
-    /// Adds the node to the cluster map, or updates its entry, and marks it `Up`. A node that is
-    /// `Out` stays so until `SetNodeState` changes that. Poisoned (permanently failed) disks stay
-    /// poisoned. The whole command is rejected if it lists another node's disk.
+    /// Adds the node to the cluster map, or updates its entry, and marks it `Up`. However, a node
+    /// that is `Out` stays `Out` until `SetNodeState` changes that. Disks that `PoisonDisk` took
+    /// out of service stay out of service. The whole command is rejected if it lists another node's
+    /// disk.
     RegisterNode {
         node: NodeId,
         /// Network endpoints of the node's shard service, in order of preference.
@@ -84,15 +85,14 @@ pub enum ClusterCommand {
     SetNodeState { node: NodeId, state: NodeState },
     /// Takes a disk out of service permanently, after a failed flush or the loss of its directory.
     PoisonDisk { disk: DiskId },
-    /// Creates the placement groups and assigns their slots (one per shard index) to the registered
-    /// disks. Rejected if placement groups already exist.
+    /// Creates the placement groups and assigns their slots to the registered disks. Rejected if
+    /// placement groups already exist.
     BuildPlacementGroups {
         /// Number of placement groups. `None` selects a default based on the size of the cluster.
         count: Option<u32>,
     },
     CreateBucket {
         name: BucketName,
-        /// The owner's access key.
         owner: String,
         /// Milliseconds since the Unix epoch.
         created_ms: u64,
@@ -121,8 +121,8 @@ pub enum ClusterCommand {
     /// Grants a lease to a gateway. A lease prevents the deletion of stripes that its holder is
     /// reading, or has written but not yet committed.
     ///
-    /// The command also ends the gateway's earlier leases. That releases any stripes that were
-    /// still protected when the gateway crashed.
+    /// The command also ends the gateway's earlier leases. If the gateway crashed, that releases
+    /// the stripes which those leases still protect.
     GrantLease {
         /// The gateway's name, which must be unique and stable across restarts. If the name is
         /// empty, no earlier lease is ended, and the new one lasts until it is ended explicitly.
@@ -142,12 +142,12 @@ pub enum ClusterCommand {
     /// epoch, so that the lost disk's placement group slots move only once.
     ReplaceDisk {
         node: NodeId,
-        /// The id of the lost disk. If that disk was itself a replacement, the id of any of its
-        /// predecessors also works.
+        /// The id of the lost disk. If that disk was itself a replacement, the id of any earlier
+        /// disk in the chain of replacements also works.
         disk: DiskId,
     },
-    /// Records that `disk` now holds every shard of these placement group slots, so the slots'
-    /// previous disks are no longer needed.
+    /// Records that repair has stored every shard of these placement group slots on `disk`. The
+    /// slots' previous disks are then no longer needed.
     ///
     /// Before sending this, repair must ensure that every metadata group has committed the fence
     /// for map `epoch`. Slots that have moved since that epoch are skipped.
@@ -157,9 +157,9 @@ pub enum ClusterCommand {
         epoch: Epoch,
         slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
-    /// Sets the [`StateMark`] if its current id is `expected_mark`. Nodes use that mark to detect
-    /// that the metadata was replaced. The reply is [`ClusterSuccess::StateMark`], with the mark
-    /// that is in effect afterwards.
+    /// Sets the [`StateMark`], if the current mark's id is `expected_mark`. Nodes use the mark to
+    /// detect that the metadata was replaced. The reply is [`ClusterSuccess::StateMark`], with the
+    /// mark that is in effect afterwards.
     ///
     /// After a restore from an older backup, the mark must be replaced before nodes connect.
     SetStateMark {
@@ -168,8 +168,8 @@ pub enum ClusterCommand {
         state_mark: StateMark,
     },
     /// Raises the cluster feature level, which enables that level's messages and formats. A level
-    /// below the current one is ignored. This is the only command allowed before `Bootstrap`, so
-    /// that a new cluster starts out at the intended level.
+    /// below the current one is ignored. This is the only command allowed before `Bootstrap`. It is
+    /// allowed so that a new cluster can start at the intended level.
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::BackupNumber`].
     StartBackup {
@@ -190,7 +190,7 @@ pub enum ClusterCommand {
     /// Starts moving all placement group slots off a node. The node keeps serving its shards until
     /// they have moved.
     DrainNode { node: NodeId },
-    /// Drains node `from` by moving its placement group slots to node `to`, which must not have
+    /// Drains `old_node` by moving its placement group slots to `new_node`, which must not have
     /// been admitted yet.
     ReplaceNode { old_node: NodeId, new_node: NodeId },
     /// Removes a node from the map permanently. Rejected while any placement group slot is on the
@@ -209,13 +209,12 @@ pub enum ClusterCommand {
     /// Rejected while any placement group slot is on the node or still moving off it. `AdmitNodes`
     /// undoes this command.
     CloseNodeToWrites { node: NodeId },
-    /// Limits the rate of rebalancing, which covers all placement group slot moves that are not
-    /// caused by data loss.
+    /// Limits the rate of rebalancing. Rebalancing means all moves of placement group slots that
+    /// are not caused by data loss.
     SetRebalanceRate { rate: RebalanceRate },
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
         name: BucketName,
-        /// The owner's access key.
         owner: String,
         /// Milliseconds since the Unix epoch.
         created_ms: u64,
@@ -234,14 +233,14 @@ pub enum ClusterCommand {
     },
     /// Changes IAM users, groups, roles and policies.
     ChangeIdentities { change: IdentityChange },
-    /// Divides a bucket's quota into shares, one for each metadata group. Rejected if the quota has
-    /// been changed or redistributed since the caller read it. Before raising one group's share,
-    /// the caller must ensure that the other groups' shares have been lowered by that amount.
+    /// Divides a bucket's quota into shares, one for each metadata group. Rejected if the quota or
+    /// its shares have changed since the caller read them. Before raising one group's share, the
+    /// caller must ensure that the other groups' shares have been lowered by the same amount.
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
-        /// Revision of the shares from which the new shares were computed, as reported by the
-        /// metadata groups.
+        /// Revision of the current shares, as the metadata groups reported it. The caller computed
+        /// the new shares from that revision.
         expected_revision: u64,
         /// Each metadata group's share. A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
@@ -282,21 +281,20 @@ pub enum ClusterCommand {
     /// Like `StartBackup`, but for a full backup. A full backup may take hours, and incremental
     /// backups can complete in the meantime.
     StartFullBackup { last_known_number: u64 },
-    /// Replaces `FinishBackup` from feature level 3 on, which distinguishes full and incremental
-    /// backups.
+    /// Used instead of `FinishBackup` from feature level 3 on. Unlike that command, it
+    /// distinguishes full and incremental backups.
     FinishSeriesBackup(FinishedBackup),
     /// Starts moving a metadata group between replicas. The destination replica becomes a learner,
     /// and then replaces the source replica as a voter. From the first move on, group 0 tracks
     /// which replicas host which group.
     MoveGroup {
         group: MetaGroupId,
-        /// The source replica.
         source_replica: u64,
         /// The destination replica, which must be a member of group 0.
         destination_replica: u64,
     },
-    /// Records a metadata group's current voters. If they are the intended result of a `MoveGroup`,
-    /// this also ends that move. Sent internally by the leader.
+    /// Records a metadata group's current voters. If they show that the current `MoveGroup` has
+    /// reached its goal, this also ends that move. Sent internally by the leader.
     GroupLocated {
         group: MetaGroupId,
         voters: BTreeSet<u64>,
@@ -345,7 +343,8 @@ pub enum ClusterSuccess {
 /// An id by which nodes detect that the metadata was replaced.
 ///
 /// The mark changes when the metadata service is restored, or is reinitialised after losing its
-/// state. A node deletes shards only if the service presents the mark that the node has recorded.
+/// state. Each node records the mark. It deletes shards only while the service still has that same
+/// mark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
     /// A random id.
@@ -426,8 +425,8 @@ pub enum ClusterQuery {
     LeaseAlive {
         lease: LeaseId,
     },
-    /// The highest backup number that may have been allocated before the metadata was last restored
-    /// from a backup.
+    /// The highest backup number that may have been allocated before the most recent restore of the
+    /// metadata.
     BackupsBeforeRestore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
@@ -466,8 +465,9 @@ pub enum ClusterQuery {
     },
     /// The config's version, and the assignment of key slots to metadata groups.
     ConfigKeySlots,
-    /// Reports how many objects a gateway's clients hold open for reading (handles). This is not a
-    /// read. The leader keeps the report in memory and includes it in `Status`.
+    /// Reports how many objects a gateway's clients hold open for reading. An open object is called
+    /// a *handle*. Unlike the other queries, this one reads nothing. The leader keeps the report in
+    /// memory and includes it in `Status`.
     ReportHandles {
         gateway: String,
         usage: HandleUsage,
@@ -513,8 +513,8 @@ pub enum ClusterResponse {
     Locations(Option<GroupLocations>),
     /// For `RefreshTime`: the request was accepted, and the leader will commit the time shortly.
     TimeRequested,
-    /// For `ConfigPage`, `ConfigUpdates` and `ConfigKeySlots`. `None` if the caller's version is older
-    /// than the oldest entry in the config change log.
+    /// For `ConfigPage`, `ConfigUpdates` and `ConfigKeySlots`. `None` if the caller's version is so
+    /// old that group 0 no longer knows which entries have changed since.
     ConfigBatch(Option<ConfigBatch>),
     /// Tells the caller to fetch the config in pages, because it may not fit into one response.
     /// Returned for `Config`, `ConfigSince` and `ConfigChangesSince` from feature level
@@ -564,8 +564,8 @@ pub struct ClusterStatus {
     pub gc: BTreeMap<NodeId, GcProgress>,
     /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
-    /// Time since each lease holder's last heartbeat. For a holder that has sent none to this
-    /// leader, it is the time since the leader was elected.
+    /// Time since each lease holder's last heartbeat. If a holder has sent no heartbeat to this
+    /// leader, the time counts from the leader's election.
     pub holder_silence_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
     pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
@@ -601,7 +601,7 @@ impl ClusterStatus {
 }
 
 /// Sent by a node to the leader of group 0 every `NODE_HEARTBEAT_MS`. Heartbeats are not written to
-/// the Raft log; only the resulting changes of a node's state are.
+/// the Raft log. The leader logs only the changes of a node's state that they cause.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub node: NodeId,

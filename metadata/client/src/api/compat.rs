@@ -1,10 +1,10 @@
-//! Encodes messages for processes that run at an earlier cluster feature level (protocol version),
-//! by omitting the fields that were appended later.
+//! Encodes messages for processes that run at an earlier cluster feature level (protocol version).
+//! The encoding omits the fields that later levels appended.
 //!
-//! Only messages sent to level 1 need this. postcard is not self-describing, and a process at level
-//! 1 rejects trailing bytes. Processes at later levels use `Frame::decode_extensible`, which
-//! accepts messages with or without the appended fields. The tests pin the exact bytes that level 1
-//! sent and expected.
+//! Only messages to processes at level 1 need this. The postcard format is not self-describing, and
+//! those processes reject trailing bytes. Processes at later levels use `Frame::decode_extensible`,
+//! which accepts messages with or without the appended fields. The tests pin the exact bytes of the
+//! level 1 messages.
 
 use crate::api::ClusterResponse;
 use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};

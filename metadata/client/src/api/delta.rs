@@ -47,8 +47,8 @@ impl Delta {
             .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
         let (mut ops, mut pending_literal) = (Vec::new(), Vec::new());
-        // `expected_offset` is the position in `old_bytes` just after the previous match or literal. It
-        // is tried first, because it matches unless bytes were inserted or removed.
+        // `expected_offset` is where the next match starts in `old_bytes` if no bytes were inserted
+        // or removed. That offset is tried first.
         let (mut remaining_new, mut expected_offset) = (new_bytes, 0);
         while let Some((first_byte, tail)) = remaining_new.split_first() {
             let match_offset: Option<usize> =

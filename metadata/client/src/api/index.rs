@@ -1,19 +1,19 @@
-//! Commands and queries of metadata groups 1..n. These Raft groups form the object index: they hold
-//! objects, uploads and one row per stripe. Group 0 holds the cluster configuration.
+//! Commands and queries of metadata groups 1..n. These Raft groups form the object index, which
+//! holds objects, uploads and one row per stripe. Group 0 holds the cluster configuration.
 //!
 //! Terms used here:
 //!
-//! - A manifest describes an object version. Its extents are the byte ranges of stripes that hold
-//!   the data.
-//! - A fence is a numbered change in group 0 that every other metadata group also commits, in
+//! - A *manifest* describes an object version. It lists *extents*, which are the byte ranges in
+//!   stripes that hold the data.
+//! - A *fence* is a numbered change in group 0 that every other metadata group also commits, in
 //!   order.
-//! - A lease is a gateway's session with the metadata service. Replies to commands sent under a
-//!   lease are stored, so that retransmissions are not applied twice.
-//! - Object keys hash to key slots, which are assigned to metadata groups.
-//! - A placement group has one slot per shard index. The disk assigned to that slot is the shard's
-//!   home.
-//! - An override records that a shard is stored on a disk other than its home.
-//! - To release data is to drop the references to its stripes, so that its shards can be deleted.
+//! - A *lease* is a gateway's session with the metadata service. The reply to a command sent under
+//!   a lease is stored, so that a retransmission is not applied twice.
+//! - Object keys hash to *key slots*, which are assigned to metadata groups.
+//! - A placement group has one *slot* per shard index. The disk assigned to that slot is the
+//!   shard's *home*.
+//! - An *override* records that a shard is stored on a disk other than its home.
+//! - To *release* data is to drop the references to its stripes, so that its shards can be deleted.
 
 mod import;
 mod lifecycle;
@@ -93,8 +93,8 @@ pub enum IndexCommand {
         stripes: Vec<StripeRow>,
     },
     /// Completes an upload. The manifest's body lists each part by its number and by the id of the
-    /// command that stored it. The command is rejected if a listed part has been replaced since.
-    /// The upload's other parts are released. A repeated completion returns the same reply as the
+    /// command that stored it. The completion is rejected if a listed part has been replaced since.
+    /// Parts that are not listed are released. A repeated completion returns the same reply as the
     /// original one.
     CompleteUpload {
         bucket: BucketId,
@@ -117,8 +117,8 @@ pub enum IndexCommand {
         number: u64,
         fence: Fence,
     },
-    /// Advances a lease's watermark, which says how far the gateway's commands, stripe writes and
-    /// reads have finished. Stored replies below the watermark are discarded. The data of
+    /// Advances a lease's [`Watermark`], which says which of the gateway's commands, stripe writes
+    /// and reads have finished. The stored replies to finished commands are discarded. The data of
     /// overwritten or deleted objects is released once `Watermark::reads_below` shows that no
     /// reader can still see it.
     AdvanceWatermark {
@@ -128,10 +128,10 @@ pub enum IndexCommand {
     /// Removes the overrides of shards that repair has moved back to their home disks. A shard is
     /// skipped if its override or its home disk has changed in the meantime.
     ///
-    /// Nodes send this command without a lease, so its reply is not recorded.
+    /// Nodes send this command without a lease, so its reply is not stored.
     ClearOverrides {
-        /// Epoch of the cluster map that defines the home disks. Must not be later than the last
-        /// `Epoch` fence that this group has committed.
+        /// Epoch of the cluster map that defines the home disks. Must not be later than the epoch
+        /// of the last `Epoch` fence that this group has committed.
         epoch: Epoch,
         shards: Vec<DisplacedShard>,
     },
@@ -192,8 +192,8 @@ pub enum IndexCommand {
         /// The event to record, if any.
         notification: Option<EventNotification>,
     },
-    /// Removes notification events that were delivered or dropped. A gateway sends this command
-    /// without a lease. The command is idempotent, so its reply is not recorded.
+    /// Removes notification events that were delivered or dropped. The command is idempotent. A
+    /// gateway sends it without a lease, so its reply is not stored.
     RemoveEvents {
         notification_target: String,
         /// Events below this number are removed.
@@ -205,7 +205,7 @@ pub enum IndexCommand {
         dropped_event_numbers: Vec<u64>,
     },
     /// Records the progress of this group's lifecycle scan, unless later progress is already
-    /// recorded. A gateway sends this command without a lease, so its reply is not recorded.
+    /// recorded. A gateway sends this command without a lease, so its reply is not stored.
     RecordLifecycleProgress(LifecycleScanProgress),
     /// Adds the next batch of rows to their buckets' usage counters. The group's leader repeats
     /// this command until all rows are counted.
@@ -214,12 +214,12 @@ pub enum IndexCommand {
         limit: u32,
     },
     /// Replaces a version's extents with those of a new copy of its data, and changes nothing else.
-    /// Rejected if the version's extents no longer equal `from`.
+    /// Rejected if the version's extents no longer equal `old_extents`.
     Repack {
         bucket: BucketId,
         key: ObjectKey,
         version: VersionRef,
-        /// The extents that were read.
+        /// The version's extents when its data was copied.
         old_extents: Vec<Extent>,
         /// The new extents, with the same number of bytes.
         new_extents: Vec<Extent>,
@@ -248,7 +248,7 @@ pub enum IndexCommand {
     },
     /// Adds the next batch of stripe rows to the [`ShapeCounts`], which count stripes by their
     /// number of data shards. Later changes to a counted row update the counts. Gateways send this
-    /// command only in small clusters. They send it without a lease, so its reply is not recorded.
+    /// command only in small clusters. They send it without a lease, so its reply is not stored.
     CountShapes { limit: u32 },
     /// Replaces the data of a version, or of one of its parts, with a copy in new stripes. Used to
     /// change the number of data shards per stripe. Nothing else changes.
@@ -258,8 +258,8 @@ pub enum IndexCommand {
         version: VersionRef,
         copy: RestripedCopy,
     },
-    /// Inserts a version or delete marker copied from another store into the key's history, in
-    /// version id order. Its timestamp is kept, and no event is recorded.
+    /// Inserts a version or delete marker that was copied from another store. It is placed among
+    /// the key's versions in version id order. Its timestamp is kept, and no event is recorded.
     ///
     /// Rejected with `PreconditionFailed` if the key already has this version, so repeating a copy
     /// changes nothing. A null version replaces only an older null version.
@@ -274,8 +274,8 @@ pub enum IndexCommand {
         /// All attributes, including the version id and the delete-marker flag.
         attributes: Attributes,
     },
-    /// Adds a delete marker, as `DeleteVersion` does if no version is named, and queues the marker
-    /// for replication.
+    /// Like `DeleteVersion` without a version, but also queues the new delete marker for
+    /// replication.
     AddReplicatedMarker {
         bucket: BucketId,
         key: ObjectKey,
@@ -284,13 +284,14 @@ pub enum IndexCommand {
         deleted_ms: u64,
     },
     /// Changes a bucket's replication queue. A gateway sends this command without a lease, so its
-    /// reply is not recorded.
+    /// reply is not stored.
     ChangeReplicationQueue {
         bucket: BucketId,
         change: replication::QueueChange,
     },
-    /// Adds an import tombstone for a key. `InsertCopiedVersion` then rejects imported versions of
-    /// that key, so that an import cannot bring back a deleted object.
+    /// Adds an import tombstone for a key. An import copies a bucket from another store. The
+    /// tombstone makes `InsertCopiedVersion` reject imported versions of the key, so that the
+    /// import cannot bring back a deleted object.
     AddImportTombstone {
         bucket: BucketId,
         key: ObjectKey,
@@ -306,8 +307,8 @@ pub enum IndexCommand {
     /// checked.
     ClearImport { bucket: BucketId },
     /// Records an import's progress. An import makes numbered passes over the source store. The
-    /// command is ignored if its pass has already finished, or if a later pass is recorded. The
-    /// gateway sends this command without a lease.
+    /// command is ignored if the pass in `progress` has already finished, or if a later pass is
+    /// recorded. The gateway sends this command without a lease.
     RecordImportProgress {
         bucket: BucketId,
         progress: Box<ImportProgress>,
@@ -362,8 +363,8 @@ pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier config version must be
     /// authorized again.
     Config(ConfigVersion),
-    /// Announces a new cluster map epoch. It follows the `Moves` fences that list the epoch's
-    /// placement group slot moves.
+    /// Announces a new cluster map epoch. If placement group slots moved in that epoch, `Moves`
+    /// fences that list those moves come first.
     ///
     /// A stripe that was written under an earlier epoch can still be committed after this fence.
     /// Such a stripe gets an override for each shard whose slot has moved.
@@ -381,13 +382,13 @@ pub enum Fence {
     LeaseEnded(LeaseId),
     /// The bucket is being deleted, and commits to it are rejected.
     BucketClosed(BucketId),
-    /// The deletion failed because the bucket was not empty, so the bucket accepts commits again.
+    /// The attempt to delete the bucket failed because it was not empty. The bucket accepts commits
+    /// again.
     BucketReopened(BucketId),
     /// The bucket was deleted.
     BucketRemoved(BucketId),
-    /// Commits that place shards on these disks are rejected from now on. Such a commit can only
-    /// come from a write that used an older map, in which these disks still had placement group
-    /// slots.
+    /// Commits that place shards on these disks are rejected from now on. The disks no longer have
+    /// placement group slots, so only a write that used an older map can send such a commit.
     DisksClosed(Vec<DiskId>),
     /// Reverses `DisksClosed`.
     DisksOpened(Vec<DiskId>),
@@ -422,11 +423,11 @@ pub enum Fence {
         /// The config version that announces the split.
         config_version: ConfigVersion,
     },
-    /// Replaces `Split` from feature level 4 on.
+    /// Used instead of `Split` from feature level 4 on.
     ///
-    /// The two differ only if the usage of the moving keys was not counted in advance. In that
-    /// case, this fence gives the parent and the child half of every quota share each. `Split`
-    /// leaves the child without a limit.
+    /// The two differ only if the quota usage of the moving keys was not counted in advance. In
+    /// that case, this fence divides each of the parent's quota shares equally between the parent
+    /// and the child. `Split` leaves the child without a limit.
     SplitWithShares {
         parent: MetaGroupId,
         child: MetaGroupId,
@@ -448,18 +449,16 @@ pub struct SlotMove {
     pub destination_disk: DiskId,
 }
 
-/// The point up to which a gateway's commands, stripes and reads in one metadata group have
-/// finished.
+/// A gateway's report to one metadata group of which of its commands, stripe writes and reads have
+/// finished. Everything below each field's value has finished.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Watermark {
-    /// Every command of the lease below this sequence number has completed, and the gateway has
+    /// Every command of the lease with a lower sequence number has completed, and the gateway has
     /// received its reply.
     pub commands_below: u64,
-    /// Every stripe written under the lease with a counter below this value is committed or
-    /// abandoned.
+    /// Every stripe written under the lease whose id has a lower counter is committed or abandoned.
     pub stripes_below: u64,
-    /// The gateway has finished every read whose metadata lookup happened below this Raft log
-    /// index.
+    /// The gateway has finished every read that looked up its metadata at a lower Raft log index.
     pub reads_below: u64,
 }
 
@@ -490,8 +489,8 @@ pub enum IndexSuccess {
     Deleted {
         existed: bool,
     },
-    /// For `CompleteUpload`: the id of the command that created the object, and its ETag. If the
-    /// upload was already completed, they are those of the first completion.
+    /// For `CompleteUpload`: the id of the command that created the object, and the object's ETag.
+    /// If the upload was already completed, both come from the first completion.
     Completed {
         version_command_id: CommandId,
         etag: ETag,
@@ -512,7 +511,7 @@ pub enum IndexSuccess {
         /// Whether `version_id` identifies a delete marker.
         is_delete_marker: bool,
     },
-    /// For a step of a replication scan.
+    /// For `ChangeReplicationQueue`, after one batch of a scan that queues existing versions.
     Scanned {
         is_finished: bool,
     },
@@ -559,8 +558,8 @@ pub enum IndexQuery {
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// This group's uploads in progress. `after` is the key and upload id after which the page
-    /// starts. Returns at most `limit` or `LIST_KEYS_MAX` uploads, whichever is lower. The only
+    /// A page of this group's uploads in progress. The page starts after the key and upload id in
+    /// `after`. It has at most `limit` or `LIST_KEYS_MAX` uploads, whichever is lower. The only
     /// header returned for an upload is its storage class.
     Uploads {
         bucket: BucketId,
@@ -568,7 +567,7 @@ pub enum IndexQuery {
         after: Option<(String, Option<UploadId>)>,
         limit: u32,
     },
-    /// An upload, with up to `limit` of its parts after part number `after`.
+    /// An upload, with up to `limit` of its parts that follow `after_part_number`.
     Parts {
         bucket: BucketId,
         key: ObjectKey,
@@ -635,7 +634,7 @@ pub enum IndexQuery {
         /// A half-open byte range.
         range: (u64, u64),
     },
-    /// One page of all versions, of this group's keys only.
+    /// Like `List`, but lists all versions.
     Versions(VersionsRequest),
     /// The cluster time, as known to this group.
     Time,
@@ -674,8 +673,8 @@ pub enum IndexQuery {
     /// The number of stripes of each shape (number of data shards).
     Shapes,
     /// Looks up several keys at once. For each key, returns the current version and the segments of
-    /// the given half-open byte range. After the response, the caller must check that no split has
-    /// moved these keys to another group.
+    /// the given half-open byte range. When the response arrives, the caller must check that no
+    /// split has moved these keys to another group.
     Objects {
         bucket: BucketId,
         keys_and_ranges: Vec<(ObjectKey, (u64, u64))>,

@@ -5,8 +5,10 @@ use std::any::{Any, TypeId};
 use std::fmt;
 use std::sync::Arc;
 
-/// Caches one derived value per type. The cache is never serialized or compared. A clone of the
-/// cache starts empty, because the clone of the containing struct may be modified afterwards.
+/// Caches one derived value per type. The cache is never serialized or compared.
+///
+/// A cloned cache starts empty. The cloned struct may be modified, which would make copied values
+/// stale.
 #[derive(Default)]
 pub struct Memo(RwLock<Vec<(TypeId, Arc<dyn Any + Send + Sync>)>>);
 

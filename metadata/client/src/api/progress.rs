@@ -22,8 +22,8 @@ pub struct RepairProgress {
 /// Progress of a node's garbage collection, counted since the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GcProgress {
-    /// Number of completed passes over all the node's disks. Passes that were skipped because
-    /// nothing had changed are counted too.
+    /// Number of completed rounds. A round is one pass over all the node's disks. Rounds that were
+    /// skipped because nothing had changed are counted too.
     pub rounds: u64,
     /// Number of stored shards that were marked as deleted (tombstoned) because they were garbage.
     pub copies_tombstoned: u64,
@@ -35,8 +35,8 @@ pub struct GcProgress {
     /// shards are kept.
     pub copies_unknown: u64,
     /// Number of disks on which garbage collection is suspended, because the metadata may have been
-    /// restored or reinitialised. The node detects this by comparing the `StateMark` stored on the
-    /// disk with the metadata service's.
+    /// restored or reinitialised. The node suspects that if the metadata service's `StateMark`
+    /// differs from the one stored on the disk.
     pub disks_suspended: u32,
     /// Bytes of tombstoned shards whose space has not been reclaimed yet.
     pub bytes_dead: u64,

@@ -2,13 +2,14 @@
 //! backups on top of it.
 //!
 //! The metadata is partitioned among Raft groups. Every backup contains all of group 0. For each
-//! other group, an incremental backup covers a range of Raft log indexes, from a base index to its
-//! own snapshot's index. It holds the latest value of every row that changed in that range.
+//! other group, an incremental backup covers a range of Raft log indexes, from a base index to the
+//! index of its own snapshot. It holds the latest value of every row that changed in that range.
 //!
-//! An incremental backup can therefore be applied on top of any backup whose snapshots lie within
-//! its ranges. Usually that is its parent, the backup that supplied the base indexes. It can also
-//! be a full backup that was still being written when the incremental one was taken. Both backups
-//! must belong to the same series; each restore starts a new series.
+//! An incremental backup can therefore be applied on top of any *base* backup whose snapshots lie
+//! within those ranges. Usually the base is its *parent*, the backup that supplied the base
+//! indexes. The base can also be a full backup that was still being written when the incremental
+//! one was taken. Both backups must belong to the same *series*, which means that no restore
+//! happened between them.
 //!
 //! The chain with the fewest bytes is chosen. If a backup is missing or damaged, another chain may
 //! bypass it.
@@ -68,7 +69,7 @@ impl<'a> SmallestChains<'a> {
     /// `complete_backups` must contain only backups whose data is fully available on the disks.
     pub fn new(complete_backups: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete_backups.into_iter().collect();
-        // Ignore group 0: every backup contains that whole group, so its log index does not
+        // Ignore group 0. Every backup contains that whole group, so its log index does not
         // constrain the order.
         let sum_of_log_indexes = |backup: &Backup| {
             let object_group_snapshots = backup
@@ -192,8 +193,8 @@ mod tests {
     use crate::backup::{Catalogue, GroupSnapshot};
     use tenfour_types::{ClusterId, MetaGroupId, Wire};
 
-    /// Builds a backup of two metadata groups at these log indexes. For an incremental backup,
-    /// `base` holds the number and log indexes of its parent.
+    /// Builds a backup in which metadata groups 1 and 2 are at `log_indexes`. For an incremental
+    /// backup, `base` holds the number and log indexes of its parent.
     fn build_backup(number: u64, log_indexes: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
         let to_snapshot = |(group, applied_index)| GroupSnapshot {
             group: MetaGroupId(group),

@@ -30,14 +30,14 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{ClusterId, LeaseId, MetaGroupId, Shape, StripeId, Wire};
 
-/// Bit position of the shape within a backup stripe's `counter`. The bits from here up hold
-/// `DATA_SHARDS` minus the stripe's number of data shards. The shape must be in the id, because no
-/// metadata describes backup stripes. This is part of the on-disk format.
+/// Bit position of the shape within a backup stripe's `counter`. The bits from here up hold the
+/// number of omitted data shards, which is `DATA_SHARDS` minus the stripe's data shard count. The
+/// shape must be in the id, because no metadata describes backup stripes. This is part of the
+/// on-disk format.
 const OMITTED_SHARDS_SHIFT: u32 = 56;
 
-/// Returns the stripe id of a backup's chunk, assuming that it is stored as a full 10+4 stripe. For
-/// other shapes, pass the result to [`stripe_id_with_shape`], which returns a higher id. Chunk 0 is
-/// the catalogue.
+/// Returns the stripe id that a backup's chunk has if it is stored as a full 10+4 stripe. For other
+/// shapes, pass the result to [`stripe_id_with_shape`], which returns a higher id.
 pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId::BACKUP_STRIPES,
@@ -60,21 +60,21 @@ pub fn chunk_shape(stripe_id: StripeId) -> Option<Shape> {
     Shape::new(DATA_SHARDS.checked_sub((stripe_id.counter >> OMITTED_SHARDS_SHIFT) as usize)?)
 }
 
-/// The content of chunk 0: the backup's catalogue and, for an incremental backup, the base that it
-/// builds on.
+/// The content of chunk 0: the backup's catalogue, and its relation to earlier backups.
 ///
-/// Before feature level 3 (version 1 of the format), chunk 0 holds just a [`Catalogue`].
+/// Before feature level 3, chunk 0 holds just a [`Catalogue`]. That is version 1 of the format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub catalogue: Catalogue,
-    /// The id of the backup's series, or 0 if the backup was taken before feature level 3. Each
-    /// restore starts a new series. A backup builds only on backups of its own series.
+    /// Identifies the series of backups taken since the cluster was created or last restored. A
+    /// backup builds only on backups of its own series. The id is 0 for backups taken before
+    /// feature level 3.
     pub series_id: u128,
     /// For an incremental backup, the number of the backup that it is based on; 0 for a full
     /// backup.
     pub parent_number: u64,
-    /// For an incremental backup, the base Raft log index of each group that holds objects. The
-    /// backup holds the changes after that index. Empty for a full backup.
+    /// For each metadata group that holds objects, the Raft log index after which this incremental
+    /// backup holds the group's changes. Empty for a full backup.
     pub base_log_indexes: Vec<(MetaGroupId, u64)>,
 }
 
@@ -109,8 +109,8 @@ impl Backup {
         self.base_log_indexes.is_empty()
     }
 
-    /// Returns the log index after which the backup holds a group's changes, or `None` if it holds
-    /// the whole group.
+    /// Returns the Raft log index after which the backup holds the changes of `group`. Returns
+    /// `None` if the backup holds a full snapshot of that group.
     pub fn base_log_index(&self, group: MetaGroupId) -> Option<u64> {
         self.base_log_indexes
             .iter()
@@ -128,7 +128,7 @@ pub struct Catalogue {
     /// Snapshot time by the gateway's clock, in milliseconds since the Unix epoch. Informational
     /// only.
     pub created_ms: u64,
-    /// Group 0, then the other metadata groups, in order.
+    /// The snapshot of metadata group 0, followed by those of the other groups in id order.
     pub snapshots: Vec<GroupSnapshot>,
 }
 
@@ -136,7 +136,7 @@ impl Wire for Catalogue {
     const NAME: &'static str = "metadata backup catalogue";
 }
 
-/// One group's snapshot.
+/// Describes one metadata group's snapshot, and the consecutive chunks that store it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupSnapshot {
     pub group: MetaGroupId,

@@ -14,8 +14,8 @@ use tenfour_types::limits::CONFIG_LOG_VERSIONS;
 pub enum ConfigScope {
     /// Everything: buckets, users, their settings, and the routing table.
     Full,
-    /// Only the config version and the routing table, which assigns hash partitions of the object
-    /// keys (key slots) to metadata groups. Buckets and users may be missing.
+    /// Only the config version and the routing table. Buckets and users may be missing. Object keys
+    /// are hashed into key slots, and the routing table assigns each key slot to a metadata group.
     RoutingOnly,
 }
 
@@ -86,8 +86,8 @@ impl Metadata {
         if config.version == ConfigVersion::default() {
             return Ok(None);
         }
-        // The service keeps the changes of the last `CONFIG_LOG_VERSIONS` versions. Each batch
-        // covers at least one version, so this many batches cover them all.
+        // The metadata service keeps the changes of the last `CONFIG_LOG_VERSIONS` config versions.
+        // Each batch advances by at least one version, so that many batches suffice.
         for _ in 0..CONFIG_LOG_VERSIONS {
             let query = ClusterQuery::ConfigUpdates {
                 known_version: config.version,
@@ -104,8 +104,8 @@ impl Metadata {
         Err(too_many_changes_error())
     }
 
-    /// Loads the whole config page by page. The config may change between pages. In that case, the
-    /// changes since the first page are replayed to make the result consistent.
+    /// Loads the whole config page by page. If the config changes between pages, replays all
+    /// changes made since the first page, so that the result is consistent.
     async fn load_config_pages(&self) -> Result<Config, MetadataError> {
         let (mut config, mut cursor, mut initial_version) = (Config::default(), None, None);
         loop {

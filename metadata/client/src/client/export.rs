@@ -2,19 +2,19 @@
 //! configuration, and groups 1..n hold objects. To *freeze* a group is to make one of its replicas
 //! keep a point-in-time snapshot of it. The group keeps serving requests.
 //!
-//! **Why the snapshot is consistent.** The groups are linked only by fences. A fence is a numbered
-//! change in group 0, which every other group commits in order.
+//! **Why the snapshot is consistent.** The groups depend on each other only through fences. A fence
+//! is a numbered change in group 0, which every other group commits in order. Group 0 issues one
+//! when a process joins or leaves, or a bucket changes.
 //!
 //! Groups 1..n are frozen first, then group 0. Each snapshot records the number of its last fence.
-//! Fence numbers only increase, and no group is ever ahead of group 0. So if a group's number
+//! Fence numbers only increase, and no group is ever ahead of group 0. So if a group's fence number
 //! equals that of group 0, no fence was issued or committed between the two freezes, and the two
-//! snapshots agree. If any group's number differs, all groups are frozen again. That happens when a
-//! process joins or leaves, or a bucket changes.
+//! snapshots agree. If any group's fence number differs, all groups are frozen again.
 //!
 //! Groups 1..n need not be frozen at the same time, because each object is described entirely by
-//! one group. The groups share no keys. If two groups share a stripe after a split, each has its
-//! own row for it. An object written between two freezes is therefore either completely in the
-//! snapshot or absent.
+//! one group. No object key belongs to two groups. If two groups share a stripe after a group
+//! split, each has its own row for that stripe. An object written between two freezes is therefore
+//! either completely in the snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response_error};
@@ -38,7 +38,7 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// is dropped, or until a day after the last read.
 pub struct GroupExport {
     pub group: MetaGroupId,
-    /// Log index of the snapshot.
+    /// The last Raft log index that the snapshot includes.
     pub applied_index: u64,
     /// If set, the export holds only the changes after this log index.
     pub base_log_index: Option<u64>,
@@ -61,8 +61,9 @@ impl Metadata {
             .ok_or_else(invalid_response_error)
     }
 
-    /// Like `export_all`, but groups 1..n export only their changes after `base_log_indexes`. Returns
-    /// `None` if no replica has those changes. Requires [`INCREMENTAL_BACKUPS_LEVEL`].
+    /// Like `export_all`, but groups 1..n export only their changes after `base_log_indexes`.
+    /// Returns `None` if, for some group, no replica has those changes. Requires
+    /// [`INCREMENTAL_BACKUPS_LEVEL`].
     pub async fn export_since(
         &self,
         base_log_indexes: &GroupLogIndexes,
@@ -111,8 +112,8 @@ impl Metadata {
                         })
                     }) =>
                 {
-                    // A split before the snapshot may have moved keys to a group that this client
-                    // did not know about.
+                    // Check that every group was exported. A group split may have created a group
+                    // that this client did not know about when it took the snapshot.
                     self.refresh_config().await?;
                     let exported_groups = exports.iter().skip(1).map(|export| export.group);
                     if exported_groups.eq(self.index_groups()) {
@@ -134,7 +135,7 @@ impl Metadata {
         }
     }
 
-    /// Freezes one group on its leader, which must be a replica known to this client.
+    /// Freezes one group on its leader. Fails if this client does not know the leader's address.
     pub async fn export_group(&self, group: MetaGroupId) -> Result<GroupExport, MetadataError> {
         freeze_on_leader(&self.open_dedicated_connections().await, group).await
     }

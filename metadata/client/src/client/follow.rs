@@ -1,10 +1,10 @@
 //! Keeps a client's cached cluster map and config (buckets and users) up to date. A long poll
 //! detects changes, and a linearizable read fetches them.
 //!
-//! A poll is served from one replica's applied state, and that replica may lag or be partitioned.
-//! Polls therefore rotate through the replicas, and the map is also read periodically. After each
-//! successful poll, the client asks the same replica for the current replica addresses, which may
-//! have changed.
+//! One metadata replica answers a poll from its local state, and that replica may lag or be
+//! partitioned. Polls therefore rotate through the replicas, and the client also reads the map
+//! periodically. After each successful poll, the client asks the same replica for the current
+//! addresses of all replicas.
 //!
 //! Where possible, only deltas are transferred, because a thousand processes may request the same
 //! change at once.
@@ -26,10 +26,11 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(2));
 /// The client waits for a random time between polls. The maximum wait is this value times the
-/// number of nodes, capped at `JITTER_MAX`.
+/// number of storage nodes, capped at `JITTER_MAX`.
 ///
-/// When many nodes start, each registration creates a new map epoch. Without the wait, every client
-/// would fetch every epoch separately. In a large cluster, that costs a thousand queries per epoch.
+/// Each node that registers creates a new map epoch. If many nodes start together and clients did
+/// not wait, every client would fetch every epoch separately. In a large cluster, that costs a
+/// thousand queries per epoch.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.
@@ -112,7 +113,7 @@ pub(super) async fn poll_for_changes(weak_client: Weak<ClientInner>) {
 }
 
 impl Metadata {
-    /// Reads the newest map linearizably, if it is newer than the cached one.
+    /// Reads the cluster map linearizably. Returns `None` if the cached map is already current.
     pub(super) async fn fetch_newer_map(&self) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         let cached_map: Arc<ClusterMap> = self.map();
         let query = ClusterQuery::MapSince {

@@ -1,19 +1,21 @@
 //! Routes requests to metadata groups 1..n, the Raft groups that hold objects. Routing must stay
 //! correct during a split, which moves half of a group's keys to a new group.
 //!
-//! Each response carries a *split version*: the config version of the last split that the
-//! responding group knows of. If it differs from this client's split version, a request for a
-//! single key is resent to the group that now owns the key.
+//! Each response carries a *split version* (`grouping_version`). That is the config version of the
+//! last split that the responding group knows of. If it differs from this client's split version,
+//! the client resends a single-key request to the group that now owns the key.
 //!
-//! A group-wide response (such as a listing) is valid only if the client's and the group's split
-//! versions match. Otherwise, rows moved by the split could be missed or seen twice. A scan over
-//! all groups is therefore complete if the set of groups ([`Metadata::index_groups`]) did not
-//! change during the scan.
+//! A response about a whole group, such as a listing, is valid only if the two split versions
+//! match. Otherwise, rows moved by the split could be missed or seen twice. A scan over all groups
+//! is therefore complete if the set of groups ([`Metadata::index_groups`]) did not change during
+//! the scan.
 //!
 //! A stripe's id names the group that the stripe was written for. After splits, however, the
 //! stripe's objects may belong to several groups. Queries of a stripe's state therefore go to the
-//! original group and to all groups split from it. So do the commands with which repair updates a
-//! stripe's overrides. An override records that a shard is not on its assigned disk.
+//! original group and to all groups split from it.
+//!
+//! A placement override records that a shard is not on its assigned disk. Commands that update a
+//! stripe's overrides also go to all of those groups.
 
 use crate::api::index::replication::QueueChange;
 use crate::api::index::{StripeState, VersionedIndexResponse, VersionsRequest};
@@ -95,8 +97,9 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
 }
 
 /// Returns the cluster feature level that a command needs. The level normally depends only on the
-/// command's variant. It is higher if the command names a version id that was imported from another
-/// store. That needs checking here, because an S3 client can send such an id at any feature level.
+/// command's variant. It is higher if the command names a foreign version id, meaning one imported
+/// from another object store. This function must check for that, because an S3 client can send such
+/// an id at any feature level.
 fn required_level_for_command(command: &IndexCommand) -> Level {
     match command {
         IndexCommand::DeleteVersion {
@@ -153,9 +156,9 @@ impl Metadata {
         self.config().split_history.with_descendants(group)
     }
 
-    /// Commits a command to one of groups 1..n. The command is resent to the current leader, under
-    /// the same id, until there is a reply or the request times out. If the command's key has moved
-    /// in a split, the command is redirected to the new group.
+    /// Commits a command to one of groups 1..n. Resends the command to the current leader, with the
+    /// same command id, until it gets a reply or times out. If a split has moved the command's key,
+    /// redirects the command to the new group.
     pub async fn commit(
         &self,
         group: MetaGroupId,
@@ -202,7 +205,8 @@ impl Metadata {
             .unwrap_or(group)
     }
 
-    /// Reads one of groups 1..n linearizably. A query about a key goes to the key's current group.
+    /// Runs a linearizable query on one of groups 1..n. A query about a key goes to the group that
+    /// currently owns the key, even if that is not `group`.
     pub async fn query(
         &self,
         group: MetaGroupId,
@@ -344,9 +348,9 @@ impl Metadata {
     }
 }
 
-/// Merges the states that two groups report for one stripe. Both groups descend from the stripe's
-/// original group, or are that group. A shard is still needed if either group's row needs it, or if
-/// a row may still be committed.
+/// Merges the states that two groups report for one stripe. Each of the two is either the stripe's
+/// original group or a group split from it. A shard is still needed if either group has a stripe
+/// row that references it, or may still commit such a row.
 fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
     match (left, right) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,

@@ -33,8 +33,8 @@ pub enum JoinError {
 /// The response to a join request. It does not implement `Debug`, because the payload may contain
 /// keys.
 pub struct JoinResponse {
-    /// The new machine's configuration, as supplied by the process that hosts the replica. Opaque
-    /// to this crate.
+    /// The new machine's configuration. The process that hosts the replica supplies it, and this
+    /// crate does not interpret it.
     pub payload: Vec<u8>,
     /// The local address from which this machine reached the replica.
     pub local_address: IpAddr,

@@ -1,7 +1,7 @@
 //! A gateway's lease, which is its session with the metadata service. The lease assigns sequence
 //! numbers to the gateway's commands and stripes. It tracks which of them are *undecided*, meaning
-//! that their outcome is not known yet. Each command, stripe or read in progress is represented by
-//! a ticket.
+//! that their outcome is not known yet. A *ticket* is a guard that represents one command, stripe
+//! or read in progress.
 //!
 //! The lease periodically publishes a *watermark* to each metadata Raft group. The watermark
 //! consists of a command number, a stripe number and a Raft log index. All of the lease's commands,
@@ -11,10 +11,10 @@
 //!
 //! A *pending release* is overwritten or deleted data that a group has not freed yet.
 //!
-//! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. A
-//! ticket that is dropped undecided therefore holds the watermark back until the lease ends. A
-//! lease can be ended explicitly. It also ends when its holder acquires another lease, as a gateway
-//! does after a crash.
+//! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. If a
+//! ticket is dropped while its operation is undecided, the watermark is therefore held back until
+//! the lease ends. A lease can be ended explicitly. It also ends when its holder acquires another
+//! lease, as a gateway does after a crash.
 
 mod numbers;
 mod tickets;
@@ -38,7 +38,8 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// Once in this many publish intervals, an idle lease checks whether to publish its read floor.
+/// Number of publish intervals between idle checks. In an idle check, the lease sends a heartbeat
+/// and decides whether to publish its read floor.
 const INTERVALS_PER_IDLE_CHECK: u64 = 10;
 /// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
 /// published floor prevents a group from freeing overwritten or deleted data.
@@ -50,7 +51,7 @@ const RELEASE_BATCHES_MAX: usize = 32;
 /// watermarks until the next publish interval.
 const RELEASE_BUSY_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// A handle to a lease, shared between clones.
+/// A handle to a lease. Clones refer to the same lease.
 #[derive(Clone)]
 pub struct Lease {
     inner: Arc<LeaseInner>,
@@ -93,16 +94,16 @@ enum PublishReason {
 
 #[derive(Default)]
 struct GroupState {
-    /// Sequence number of the first read that started after this lease learned of the group. If the
-    /// group was created by splitting another, earlier reads queried that other group. Those reads
-    /// may still depend on data that now belongs to this group.
+    /// Sequence number of the first read that started after this lease learned of the group. If
+    /// this group was created by a split, earlier reads queried its parent group. Those reads may
+    /// still depend on data that now belongs to this group.
     first_read_number: u64,
     /// Number of reads in progress at each Raft log index.
     read_counts_by_index: BTreeMap<u64, usize>,
     /// The highest log index seen in this group's responses.
     highest_applied_index: u64,
-    /// The read floor at the previous publish interval. The published floor lags by one interval,
-    /// so that a reader has time to acquire a ticket after it receives its response.
+    /// The read floor computed in the previous publish interval. The published floor lags by one
+    /// interval, so that a reader has time to call [`Lease::pin_read`] after its query returns.
     previous_read_floor: u64,
     published_watermark: Watermark,
 }
@@ -156,9 +157,9 @@ impl Lease {
         match metadata.cluster_command(command).await? {
             Ok(ClusterSuccess::Lease(lease_id)) => {
                 let mut state = LeaseState::default();
-                // Register the existing groups now. A group that is registered later is assumed to
-                // come from a split, so any read that is in progress at that time may depend on its
-                // data.
+                // Register the existing groups before any read starts. A group that is registered
+                // later is treated as new from a split. Its read floor cannot advance until all
+                // older reads have finished.
                 for group in metadata.index_groups() {
                     state.group_state_mut(group);
                 }
@@ -214,11 +215,11 @@ impl Lease {
         }
     }
 
-    /// Pins a log index, so that the data that a read saw there is not freed until the ticket is
-    /// dropped.
+    /// Protects the data that a read saw at `log_index` from being freed, until the returned ticket
+    /// is dropped.
     ///
-    /// Must be called immediately after the response arrives, with no `.await` in between.
-    /// [`Lease::query`] avoids this restriction by pinning before it sends the query.
+    /// Must be called immediately after the query's response arrives, with no `.await` in between.
+    /// [`Lease::query`] avoids this restriction by pinning a log index before it sends the query.
     pub fn pin_read(&self, group: MetaGroupId, log_index: u64) -> ReadTicket {
         let mut state = self.inner.state.lock();
         state.group_state_mut(group).pin(log_index);
@@ -407,9 +408,9 @@ impl LeaseInner {
         Ok((pending_release, response.applied_index))
     }
 
-    /// Resends the same watermark while the group has more data to free, up to
+    /// Sends `watermark` repeatedly while the group has more data to free, up to
     /// `RELEASE_BATCHES_MAX` times. The watermark is not advanced between sends, because a reader
-    /// must have a whole publish interval to acquire a ticket after it receives its response.
+    /// must have a whole publish interval to call [`Lease::pin_read`] after its query returns.
     ///
     /// After each batch, sleeps for as long as the batch took. This leaves the group time for other
     /// work.

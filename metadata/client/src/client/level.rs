@@ -1,8 +1,8 @@
-//! The client's view of the cluster feature level, which determines the enabled messages and
-//! formats. The level only increases, so a feature that was allowed stays allowed.
+//! The client's view of the cluster feature level. The level determines which messages and formats
+//! may be used. It only increases, so a feature that was allowed stays allowed.
 //!
 //! Invariant: a client sends a message that was introduced at feature level N only once the cluster
-//! has reached level N. An older replica could not apply the message.
+//! has reached level N. Before that, some metadata replica may be too old to apply the message.
 
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
 use crate::client::{Metadata, MetadataError};
@@ -57,8 +57,8 @@ impl Metadata {
         }
     }
 
-    /// Raises the cluster to the highest feature level that all its processes support. If some
-    /// processes do not support a higher level, the error names them.
+    /// Raises the cluster to the highest feature level that the metadata leader supports. Fails if
+    /// any process does not support that level. The error names those processes.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
         if !status.lagging_processes.is_empty() {

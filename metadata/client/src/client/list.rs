@@ -8,8 +8,10 @@ use tenfour_types::ConfigVersion;
 
 impl Metadata {
     /// Returns one page of the object listing, merged from all groups. The page reflects every
-    /// write acknowledged before the call. Also returns the newest version of the config (buckets
-    /// and users) that any group has committed.
+    /// write acknowledged before the call.
+    ///
+    /// Also returns the newest config version that any group has committed. The config holds the
+    /// cluster's buckets and users.
     pub async fn list_objects(
         &self,
         request: ListRequest,
@@ -79,9 +81,9 @@ impl MergeableEntry for VersionListEntry {
     }
 }
 
-/// Merges sorted pages and deduplicates common prefixes. In each page and in the result, the `bool`
-/// says whether more entries follow. All versions of a key come from one metadata group, so their
-/// order is preserved.
+/// Merges one sorted page from each metadata group, and deduplicates common prefixes. In each page
+/// and in the result, the `bool` says whether more entries follow. All versions of a key are in the
+/// same page, so the stable sort keeps their order.
 fn merge_pages<E: MergeableEntry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // A group with a truncated page may have more entries after that page's last key. Cut the
     // merged list off at the smallest such key.

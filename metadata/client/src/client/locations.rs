@@ -1,5 +1,5 @@
-//! Placement of metadata Raft groups on replicas, and membership changes. This module serves
-//! clusters in which not every replica hosts every group.
+//! Queries and changes which replicas host each metadata Raft group, for clusters in which not
+//! every replica hosts every group.
 
 use crate::api::cluster::GroupLocations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
@@ -27,12 +27,12 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica as a learner of group 0 (the cluster configuration group) only. The replica
-    /// votes in no group until groups are moved to it. The replica must be running with an empty
-    /// directory and an unused id.
+    /// Adds a replica as a Raft learner of group 0, which holds the cluster configuration. The
+    /// replica joins no other group, and votes in none, until groups are moved to it. The replica
+    /// must be running with an empty directory and an unused id.
     ///
-    /// Also enables automatic group moves, unless an operator has already enabled or disabled them.
-    /// Idempotent.
+    /// Also enables automatic moves of groups between replicas, unless an operator has already
+    /// enabled or disabled them. Idempotent.
     pub async fn add_non_voting_replica(
         &self,
         replica_id: u64,

@@ -17,11 +17,12 @@ use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
 /// Timeout of a status request.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Initial delay before polling a lagging voter again; doubled after each poll.
+/// Initial delay before polling a lagging voter again. The delay doubles after each poll.
 const LAG_POLL_INITIAL_BACKOFF: Duration = Duration::from_millis(8);
 /// Timeout for connecting to a replica in order to learn its id.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a request for a table digest, which makes a replica read all its tables.
+/// Timeout of a request for a table digest. It is long, because the replica reads all of the
+/// group's tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time allowed for a new replica to catch up in one group. After a timeout, the caller must retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -104,8 +105,8 @@ impl Metadata {
     }
 
     /// Returns how long full memtables have been waiting to be flushed, on each replica that
-    /// reports this. Replicas sample the value periodically. It is normally near zero. A high value
-    /// means that flushing has stalled, and that the replica's memory and disk are filling up.
+    /// reports this. Replicas sample the wait periodically, and it is normally near zero. A long
+    /// wait means that flushing has stalled, and that the replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.inner.router.links();
         // Any non-empty request body makes the replica append the flush waits to its status.
@@ -303,8 +304,8 @@ impl Metadata {
             .collect())
     }
 
-    /// Lets a replica that lost its database rejoin a group under the new id `replica_id`. It
-    /// replaces the old member at the same address. Idempotent.
+    /// Lets a replica that lost its database rejoin a group under the new id `replica_id`. The new
+    /// id replaces the old member that has the same address. Idempotent.
     pub async fn rejoin_group(
         &self,
         group: MetaGroupId,
@@ -317,9 +318,9 @@ impl Metadata {
     /// Returns the group with the next higher id. Used to apply a membership change to every group
     /// in turn.
     ///
-    /// If `group` is the last known group, this refreshes the list of groups first. A concurrent
+    /// If `group` is the last known group, refreshes the list of groups first. A concurrent group
     /// split may have created another group, which still has the old members. Groups created after
-    /// that refresh inherit the new members.
+    /// the refresh inherit the new members from their parent group.
     pub(super) async fn next_group_after(
         &self,
         group: MetaGroupId,
@@ -358,10 +359,10 @@ impl Metadata {
 /// load, every follower is a few entries behind. Only a follower that stays behind is unfit to take
 /// over as leader.
 ///
-/// `progress_by_group` holds each group's leader's applied index, and its voters. This function
-/// polls until the replica has reached that index in every group where it votes, or until the
-/// deadline. A lagging replica is polled at least once. For each lagging group, the log indexes in
-/// `replica_status` are updated.
+/// `progress_by_group` maps each group to the applied index of its leader and the ids of its
+/// voters. This function polls until the replica has reached that index in every group where it
+/// votes, or until `deadline`. A lagging replica is polled at least once. Each poll updates the log
+/// indexes of the lagging groups in `replica_status`.
 async fn wait_for_catch_up(
     replica_link: &Link,
     replica_status: &mut ReplicaStatus,

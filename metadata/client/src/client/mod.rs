@@ -1,9 +1,9 @@
 //! The client of the metadata service. It finds Raft leaders, reconnects, and retransmits commands
 //! with their original command id.
 //!
-//! The client caches the cluster map and the config (buckets and users), each with a version. A
-//! linearizable response carries the version that the server used, so that a stale cache can be
-//! detected.
+//! The client caches the cluster map and the config, which holds buckets and users. Both are
+//! versioned. The response to a linearizable read carries the version that the server used, so that
+//! the client can detect a stale cache.
 //!
 //! A command whose outcome is unknown at the deadline is reported as
 //! [`MetadataError::OutcomeUnknown`], never as failed.
@@ -114,8 +114,8 @@ pub enum MetadataError {
         /// The cluster's feature level.
         current: Level,
     },
-    /// A metadata group was split while a request was being sent to all groups. The request had no
-    /// effect, and the client now knows the new groups.
+    /// A metadata group was split while the request was in progress. The request had no effect, and
+    /// can be retried.
     #[error("a metadata group was just split: retry the request")]
     GroupSplit,
 }
@@ -186,7 +186,8 @@ impl Metadata {
         Self::unconnected_with_scope(options, ConfigScope::RoutingOnly)
     }
 
-    /// Like [`Self::unconnected`], but loads the part of the config that `config_scope` selects.
+    /// Like [`Self::unconnected`], but a refresh loads the part of the config that `config_scope`
+    /// selects.
     pub fn unconnected_with_scope(
         options: &MetadataClientOptions,
         config_scope: ConfigScope,
@@ -207,7 +208,7 @@ impl Metadata {
         }
     }
 
-    /// Returns the cached map.
+    /// Returns the cached cluster map.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.inner.map.load_full()
     }
@@ -224,7 +225,7 @@ impl Metadata {
         self.map()
     }
 
-    /// Reads the current map linearizably.
+    /// Updates the cached cluster map with a linearizable read, and returns it.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, MetadataError> {
         let Some(map) = self.fetch_newer_map().await? else {
             return Ok(self.map());
@@ -251,8 +252,8 @@ impl Metadata {
     /// the change concerns the other groups, group 0 forwards it to them. This function then
     /// returns only after they have all committed it.
     ///
-    /// If the leader fails, the command is retransmitted under the same random id, so it is applied
-    /// only once.
+    /// The command gets a random id. If the leader fails, the command is retransmitted under that
+    /// id, so it is applied only once.
     pub async fn cluster_command(
         &self,
         command: ClusterCommand,
@@ -284,8 +285,8 @@ impl Metadata {
             .await
     }
 
-    /// Sends a command to group 0. With an `command_id`, the command is applied at most once, however often
-    /// it is sent.
+    /// Sends a command to group 0. If `command_id` is set, the command is applied at most once,
+    /// however often it is sent.
     pub async fn cluster_command_with_id(
         &self,
         command_id: Option<CommandId>,
@@ -301,7 +302,7 @@ impl Metadata {
             .await
     }
 
-    /// A linearizable read of group 0.
+    /// Runs a linearizable query on group 0.
     pub async fn cluster_query(
         &self,
         query: ClusterQuery,
@@ -321,11 +322,12 @@ impl Metadata {
             .await
     }
 
-    /// Sends a node's heartbeat. The timeout is short, since the next heartbeat follows anyway.
+    /// Sends a storage node's heartbeat. The timeout is short, since the next heartbeat follows
+    /// soon anyway.
     ///
     /// At feature level 1, a heartbeat with `is_opening` set fails with
-    /// [`MetadataError::FeatureLevelTooLow`]. The leader would ignore the flag, and mark the node
-    /// as up while its disks are still opening.
+    /// [`MetadataError::FeatureLevelTooLow`] and is not sent. The leader would ignore the flag, and
+    /// mark the node as up while its disks are still opening.
     pub async fn send_heartbeat(
         &self,
         heartbeat: Heartbeat,
@@ -354,9 +356,10 @@ impl Metadata {
             .await
     }
 
-    /// Acquires a lease, which is a gateway's session with the metadata service. Also ends any
-    /// earlier leases of `holder_name`, unless `holder_name` is empty. `holder_name` is the gateway's name, which
-    /// must be unique and stable across restarts.
+    /// Acquires a lease, which is a gateway's session with the metadata service.
+    ///
+    /// `holder_name` is the gateway's name, which must be unique and stable across restarts. Any
+    /// earlier leases held under that name are ended, unless the name is empty.
     pub async fn acquire_lease(&self, holder_name: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder_name).await
     }

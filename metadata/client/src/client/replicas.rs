@@ -41,8 +41,8 @@ impl Metadata {
         }
     }
 
-    /// Learns all member addresses from a replica, so that the service can be found even if all
-    /// configured replicas have moved.
+    /// Learns the addresses of all members from one replica, so that the service can be found even
+    /// if every configured address becomes outdated.
     pub(super) async fn discover_replicas_from(&self, link: &Link) {
         let Ok(connection) = link.get_or_connect().await else {
             return;

@@ -32,8 +32,8 @@ impl Metadata {
         }
     }
 
-    /// Returns one page of a bucket's pending or failed tasks in `group`. Also returns the version
-    /// of the config (buckets and their settings) that the group had when it responded.
+    /// Returns one page of a bucket's pending or failed tasks in `group`. Also returns the group's
+    /// config version, which identifies the bucket settings in force when the group responded.
     pub async fn replication_tasks(
         &self,
         group: MetaGroupId,
@@ -53,8 +53,8 @@ impl Metadata {
         }
     }
 
-    /// Changes a bucket's queue. `config_version` is the version of the bucket settings that the change is
-    /// based on.
+    /// Changes a bucket's replication queue in `group`. `config_version` identifies the bucket
+    /// settings that the change is based on.
     pub async fn change_replication_queue(
         &self,
         group: MetaGroupId,

@@ -26,9 +26,9 @@ use tenfour_types::{HostPort, MetaGroupId, Scaled};
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Attempt timeout for membership changes, which wait for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Attempt timeout for heartbeats. It is shorter than the heartbeat's overall timeout, so that
-/// other replicas can be tried if the leader fails. Otherwise the new leader might mark the node
-/// down before hearing from it.
+/// Attempt timeout for storage nodes' heartbeats. It is shorter than the heartbeat's overall
+/// timeout, so that other replicas can be tried if the leader fails. Otherwise the new leader might
+/// mark the node down before hearing from it.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Minimum and maximum delay between passes over the replicas while there is no leader. The delay
 /// doubles after each pass. Jitter keeps all clients from retrying at the same moment.
@@ -36,8 +36,8 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration
 /// Default limit on the number of learned addresses. A learned address was reported by a replica
 /// rather than configured.
 const LEARNED_ADDRESSES_MAX: usize = 16;
-/// Replaces `LEARNED_ADDRESSES_MAX` while every learned address has an open connection. A connected
-/// replica may lead a group, so its address should not be evicted.
+/// The limit on learned addresses while all of them have an open connection. It is higher than
+/// `LEARNED_ADDRESSES_MAX`, because a connected replica may lead a group and should not be evicted.
 const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Leaders are cached only for groups whose id is below this number.
 const CACHED_LEADERS_MAX: usize = 128;
@@ -49,8 +49,8 @@ pub(super) struct Router {
     configured_address_count: usize,
     /// Current limit on learned addresses.
     learned_addresses_max: AtomicUsize,
-    /// Approximate index of the oldest learned address, counted among the learned addresses only.
-    /// The search for an address to evict starts here.
+    /// Where the search for an address to evict starts. This index counts only the learned
+    /// addresses, and points roughly at the oldest one.
     eviction_cursor: AtomicUsize,
     /// For each group id, the index in `links` of the group's likely leader.
     leader_positions: Vec<AtomicUsize>,
@@ -316,8 +316,9 @@ impl Router {
             .fetch_max(2 * replica_count, Ordering::Relaxed);
     }
 
-    /// Remembers an address, and returns its position in `links`. At the limit, evicts the oldest
-    /// learned address that is not connected, or the oldest one if all are connected.
+    /// Remembers an address, and returns its position in `links`. If the limit on learned addresses
+    /// is reached, evicts the oldest one that is not connected. If all are connected, evicts the
+    /// oldest one.
     pub(super) fn add_address(&self, address: &HostPort) -> usize {
         let find_position =
             |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);

@@ -37,7 +37,8 @@ pub struct ReplicaStatus {
 pub struct MetadataStatus {
     /// The replicas that responded, with their addresses, ordered by id.
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
-    /// Addresses that did not respond, except those known not to belong to a current member.
+    /// Addresses that did not respond. An address is omitted if it is known not to belong to a
+    /// current member.
     pub unreachable_addresses: Vec<HostPort>,
 }
 
@@ -96,8 +97,8 @@ impl MetadataStatus {
                 .filter(move |group_status| group_status.group == group)
                 .map(|group_status| (replica.replica_id, group_status))
         });
-        // Consider only replicas that know of a leader. An isolated candidate also has a higher
-        // term, but that does not depose the leader.
+        // Consider only replicas that know of a leader. An isolated candidate may have a higher
+        // term than the leader, but it has not deposed the leader.
         let newest_leader_term = group_statuses
             .clone()
             .filter_map(|(_, group_status)| group_status.leader_id.map(|_| group_status.term))
@@ -124,7 +125,8 @@ impl MetadataStatus {
             .min()?
     }
 
-    /// Returns two counts: the group's voters that are up to date, and those that respond but lag.
+    /// Returns the number of the group's voters that are caught up, and the number that respond but
+    /// lag.
     ///
     /// A voter lags if it:
     /// - has not applied every entry that the leader had applied,
@@ -141,7 +143,7 @@ impl MetadataStatus {
         } else {
             0
         };
-        // A replica with several addresses is listed once per address; use its first entry.
+        // A replica with several addresses is listed once per address. Use its first entry.
         let applied_index_of = |voter_id: &u64| {
             let (_, replica) = self
                 .replicas

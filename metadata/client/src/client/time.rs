@@ -20,8 +20,8 @@ impl Metadata {
             && self.cluster_query(query).await.is_ok()
     }
 
-    /// Waits up to a second for `group`'s committed time to reach `time_ms`. Returns whether that
-    /// time was reached.
+    /// Waits up to a second for the cluster time committed in metadata group `group` to reach
+    /// `time_ms`. Returns whether it did.
     pub async fn wait_for_time(&self, group: MetaGroupId, time_ms: u64) -> bool {
         let poll_until_reached = async {
             loop {

@@ -28,7 +28,7 @@ const TAG_ITEM: u8 = 2;
 const TAG_END: u8 = 3;
 const TAG_CLEAR: u8 = 4;
 const BATCH_END_MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
-/// Maximum plausible length of a stored value; far above the size of any real row.
+/// Maximum plausible length of a stored value. It is far above the size of any real row.
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
 /// Truncates the database's newest journal after its last intact batch. Returns the number of bytes
@@ -188,7 +188,7 @@ impl<R: Read> CountingReader<R> {
         Ok(self.try_read_exact(&mut bytes)?.then_some(bytes))
     }
 
-    /// Fills `bytes`, or returns `false` at the end of the input.
+    /// Fills `bytes`. Returns `false` if the input ends first.
     fn try_read_exact(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
         match self.input.read_exact(bytes) {
             Ok(()) => {

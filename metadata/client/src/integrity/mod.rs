@@ -28,9 +28,11 @@ const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 /// Far larger than any valid table of contents.
 const TABLE_OF_CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
-/// Verifies the checksums of the table lists, and of the table of contents in each listed table
-/// (SST file). Unlisted files are ignored: they are half-written leftovers of a power cut, and
-/// fjall removes them. Blocking.
+/// Verifies the checksum of each table list, and of the table of contents in each listed SST file.
+/// Blocking.
+///
+/// Unlisted SST files are ignored. They are half-written leftovers of a power cut, and fjall
+/// removes them.
 pub fn check_tables(database_dir: &Path) -> io::Result<()> {
     for keyspace_dir in list_dir(&database_dir.join("keyspaces"))? {
         let table_ids = read_verified_table_list(&keyspace_dir)?;

@@ -1,11 +1,15 @@
-//! Frames of the metadata wire protocol. A frame consists of the length of the rest (4 bytes), the
-//! request id (8), the kind (1), the metadata group id (2), and the body. Numbers are
-//! little-endian.
+//! Frames of the metadata wire protocol. A frame has these fields, with numbers in little-endian
+//! order:
 //!
-//! The body is encoded with postcard. A forwarded body is copied without decoding.
+//! - the length of the rest of the frame (4 bytes);
+//! - the request id (8 bytes);
+//! - the kind (1 byte);
+//! - the metadata group id (2 bytes);
+//! - the body, encoded with postcard.
 //!
 //! The parser never panics. It checks the length before allocating memory. The limit is
-//! `RESPONSE_BYTES_MAX` for responses, and `MESSAGE_BYTES_MAX` otherwise.
+//! `RESPONSE_BYTES_MAX` for responses, and `MESSAGE_BYTES_MAX` otherwise. A forwarded body is
+//! copied without being decoded.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -17,8 +21,8 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
-/// Number of zero bytes that `decode_extensible` appends to a body, to replace trailing fields that
-/// an older release does not send. The omitted fields must fit in this many bytes.
+/// Number of zero bytes that `decode_extensible` appends to a body. The zeros stand in for trailing
+/// fields that an older release does not send, so those fields must fit in this many bytes.
 const MISSING_FIELDS_BYTES_MAX: usize = 256;
 /// Initial size of the read buffer, and the minimum free space reserved before each read.
 const READ_BUFFER_BYTES: usize = 32 << 10;
@@ -289,8 +293,8 @@ impl FrameReader {
         }
     }
 
-    /// Appends received data to the buffer, and returns the number of bytes appended. Returns 0
-    /// only at the end of the stream.
+    /// Reads from the socket into `self.buffer`, decrypting if needed. Returns the number of bytes
+    /// appended, which is 0 only at the end of the stream.
     async fn receive(&mut self) -> io::Result<usize> {
         let Self {
             read_half,

@@ -26,10 +26,10 @@ pub struct Hello {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Role {
-    /// A gateway, node or operator command.
+    /// A gateway, storage node or CLI command.
     Client,
-    /// A metadata replica. `incarnation` identifies its local database, and changes when a lost
-    /// database is recreated.
+    /// A metadata replica. `incarnation` identifies the replica's local database. It changes if the
+    /// database is lost and recreated.
     Replica { id: u64, incarnation: u128 },
 }
 

@@ -1,13 +1,14 @@
-//! Negotiates a connection's encryption after the handshake. Each end makes an encryption offer in
-//! its hello (handshake message), which says whether it supports or prefers encryption. Both ends
-//! derive the same decision from the two offers.
+//! Negotiates a connection's encryption after the handshake. Each end sends a hello message during
+//! the handshake. The hello includes an encryption offer, which says whether that end supports or
+//! prefers encryption. Both ends derive the same decision from the two offers.
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;
 use tenfour_rdma::{HandshakeError, Opener, PlainTextRejected, Sealer};
 use tokio::net::TcpStream;
 
-/// A connection's session keys; `None` for plaintext.
+/// A connection's session keys, one for sending and one for receiving. `None` if the connection is
+/// not encrypted.
 pub struct ConnectionKeys(Option<(Sealer, Opener)>);
 
 /// Why the encryption of a connection cannot be set up.
@@ -43,7 +44,7 @@ impl ConnectionKeys {
         }
     }
 
-    /// Derives keys regardless of the process's encryption setting.
+    /// Derives keys to encrypt the connection, even if this process is configured not to encrypt.
     pub async fn derive_unconditionally(
         session: Session,
         stream: &mut TcpStream,

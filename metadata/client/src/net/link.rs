@@ -31,27 +31,29 @@ const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The connection is closed once this many requests in a row have been abandoned and nothing has
 /// been received for [`SILENCE_TIMEOUT`].
 const ABANDONED_REQUESTS_MAX: u64 = 4;
-/// Minimum time without any received frame before a connection with abandoned requests is closed.
-/// See [`ABANDONED_REQUESTS_MAX`].
+/// How long nothing must have been received before a connection can be closed as unresponsive. See
+/// [`ABANDONED_REQUESTS_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
-/// Maximum number of requests in flight per connection. Further requests fail with `TooLargeOrTooManyInFlight`.
+/// Maximum number of requests in flight per connection. Further requests fail with
+/// [`LinkError::TooLargeOrTooManyInFlight`].
 const PENDING_REQUESTS_MAX: usize = 16 << 10;
 
 /// Why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LinkError {
-    /// Not sent: no connection.
+    /// The request was not sent, because no connection could be opened.
     #[error("failed to connect to {0}: {1}")]
     Unreachable(HostPort, String),
-    /// Not sent: the peer is not the expected one.
+    /// The request was not sent, because the peer is not the expected one.
     #[error("{0} rejected the connection or is not the expected peer: {1}")]
     WrongPeer(HostPort, String),
-    /// Not sent: the request is too large, or too many are in flight.
+    /// The request was not sent, because it is too large or too many requests are in flight.
     #[error(
         "the metadata request was not sent: it is too large, or too many requests are in flight"
     )]
     TooLargeOrTooManyInFlight,
-    /// Possibly sent: the connection broke, or the request timed out, before the response arrived.
+    /// The request may have been sent. The connection broke, or the request timed out, before the
+    /// response arrived.
     #[error(
         "the request timed out or the connection was lost before the metadata replica responded"
     )]
@@ -135,8 +137,8 @@ impl ConnectFailures {
         backoff.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Records a failed connection attempt. A wrong-peer error is logged only if it repeats,
-    /// because the caller may report the first one itself and give up.
+    /// Records a failed connection attempt. Logs a wrong-peer error only if it repeats, because the
+    /// caller may already report the first one and then give up.
     fn record_failure(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
@@ -204,8 +206,8 @@ impl Link {
         }
     }
 
-    /// Opens a connection for this caller alone, so that it is not closed when other callers
-    /// abandon their requests. The connection closes when it is dropped.
+    /// Opens a new connection that is not shared with other callers, so their abandoned requests
+    /// cannot cause it to be closed. The connection closes when it is dropped.
     pub async fn open_dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect_and_handshake())
             .await
@@ -361,7 +363,8 @@ impl Connection {
         }
     }
 
-    /// Sends a request. Dropping the returned handle abandons it.
+    /// Sends a request without waiting for the response. Dropping the returned handle abandons the
+    /// request.
     pub fn request(
         &self,
         kind: FrameKind,

@@ -16,8 +16,7 @@ use tenfour_rdma::Sealer;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-/// Backpressure threshold: while more bytes than this are unsent, no further requests are read from
-/// the connection.
+/// While more bytes than this are unsent, the server reads no further requests from the connection.
 const BACKPRESSURE_BYTES: usize = 8 << 20;
 
 pub struct Outbox {

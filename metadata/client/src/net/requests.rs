@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
-/// The cluster feature level from which an interrupted snapshot transfer can be resumed. The
-/// receiving replica reports how much it already has.
+/// From this cluster feature level on, an interrupted snapshot transfer can be resumed. The
+/// receiving replica reports how much of the snapshot it already has.
 pub const RESUMABLE_SNAPSHOTS_LEVEL: Level = Level(3);
 /// From this cluster feature level on, replicas combine the heartbeats of all groups in one
 /// message.
@@ -26,8 +26,8 @@ pub enum MembersRequest {
     AddLearner { id: u64, address: SocketAddr },
     /// Makes exactly these replicas the voters. All others leave the group.
     SetVoters(BTreeSet<u64>),
-    /// Lets a replica that lost its database rejoin under a new `id`. It replaces the old member
-    /// that has the same address.
+    /// Lets a replica that lost its database rejoin under a new `id`. The new id replaces the old
+    /// member that has the same address.
     Rejoin { id: u64 },
     /// Lists the members and their addresses. Any replica may respond, so the list may be stale.
     List,
@@ -60,8 +60,8 @@ pub struct VersionedMembers {
     pub members: Vec<(u64, String)>,
 }
 
-/// A group's membership, as confirmed by a majority. The response to `Kind::ConfirmMembers` is an
-/// `Option` of this, which is `None` while a membership change is in progress.
+/// A group's membership, as confirmed by a majority. The response to `FrameKind::ConfirmMembers` is
+/// an `Option<ConfirmedMembers>`, which is `None` while a membership change is in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConfirmedMembers {
     /// Index of the membership's log entry.
@@ -85,8 +85,8 @@ pub enum ExportRequest {
     NextChunk(u64),
     /// Cancels the export with this id.
     Cancel(u64),
-    /// Like `Begin`, but followers can serve it too. Not supported for group 0. Requires feature
-    /// level 3.
+    /// Like `Begin`, but a follower can serve it too, and the export can be incremental. Not
+    /// supported for group 0. Requires feature level 3.
     BeginWithOptions(ExportOptions),
     /// Discards the change log up to this Raft log index. The change log records which keys each
     /// Raft entry changed, for incremental backups. Requires feature level 3.
@@ -96,7 +96,7 @@ pub enum ExportRequest {
 /// Options for exporting a metadata group other than group 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportOptions {
-    /// The export must include at least this log index.
+    /// The replica must have applied at least this Raft log index before it takes the snapshot.
     pub min_applied_index: u64,
     /// Export only the changes after this log index. If the replica's change log does not cover
     /// them all, the response is [`ExportStarted::CHANGE_LOG_INCOMPLETE`].
@@ -118,8 +118,8 @@ pub struct ExportStarted {
 }
 
 impl ExportStarted {
-    /// No export was started, because this replica's change log does not cover all of the requested
-    /// changes.
+    /// The response that means that no export was started, because the replica's change log does
+    /// not cover all of the requested changes.
     pub const CHANGE_LOG_INCOMPLETE: Self = Self {
         export_id: 0,
         applied_index: 0,

@@ -40,8 +40,8 @@ pub(super) fn transfer_timeout(message_bytes: usize) -> Duration {
 }
 
 /// Maximum bytes of entries in one request to a peer. All Raft groups share the limit, and it
-/// adapts to request latency. That latency includes the wait behind other groups' requests, so the
-/// limit also shrinks when many groups have a backlog at the same time.
+/// adapts to request latency. That latency includes the time spent queued behind other groups'
+/// requests, so the limit also shrinks when many groups have a backlog.
 pub(super) struct AppendSizeLimit(AtomicUsize);
 
 impl Default for AppendSizeLimit {
@@ -66,7 +66,7 @@ impl AppendSizeLimit {
     }
 
     /// Moves the limit towards the size that could be sent within `target_latency`. The limit grows
-    /// only if the request was truncated, and at most doubles each time.
+    /// only if it truncated the request, and at most doubles each time.
     fn adapt_to_latency(
         &self,
         request_bytes: usize,
@@ -95,7 +95,8 @@ impl AppendSizeLimit {
     }
 }
 
-/// A request whose response openraft has not received yet. Dropping it cancels the request.
+/// An AppendEntries request whose response has not been passed to openraft yet. Dropping it cancels
+/// the request.
 pub(super) struct InFlightAppend {
     vote: Vote,
     prev_log_id: Option<LogId>,

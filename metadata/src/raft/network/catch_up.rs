@@ -45,10 +45,11 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum throttling pause after a message.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Target size of the entries in one message. The message's last entry may take it over this size.
+/// Target size of the entries in one message. The message's last entry may make it exceed this
+/// size.
 const MESSAGE_TARGET_BYTES: usize = 2 << 20;
-/// Each time it has sent this many messages, the sender waits until the replica has applied their
-/// entries. This bounds the replica's memory use, since openraft keeps unapplied entries in memory.
+/// After every this many messages, the sender waits until the replica has applied their entries.
+/// This bounds the replica's memory use, since openraft keeps unapplied entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -107,8 +108,9 @@ impl PeerClient {
         // Connect first, so that no transfer permit is held for an unreachable peer.
         link.get_or_connect().await.map_err(CallError::from)?;
         let _permit = self.acquire_transfer_permit(link, vote).await?;
-        // Use a dedicated connection. While a replica installs a snapshot, it ignores that group's
-        // heartbeats. Their timeouts would repeatedly close the shared connection.
+        // Use a dedicated connection. While a replica installs a snapshot, it does not respond to
+        // that group's heartbeats. The heartbeat timeouts would repeatedly close the shared
+        // connection, which would abort the transfer.
         let connection = &*link
             .open_dedicated_connection()
             .await
@@ -132,7 +134,8 @@ impl PeerClient {
             self.finish_table_copy(connection, table_copy).await?;
             *unfinished_copy = None;
             // The peer's status may not show the installed snapshot yet. Wait until it does.
-            // Otherwise `try_send_missing_entries` could fail and trigger another table copy.
+            // Otherwise `try_send_missing_entries` could start from the peer's old applied index,
+            // fail, and trigger another table copy.
             self.wait_until_applied(connection, vote, snapshot_index)
                 .await?;
             if self
@@ -283,8 +286,8 @@ impl PeerClient {
         }
     }
 
-    /// Appends committed entries after `prev_log_id`, and returns whether the peer's log matched.
-    /// With no `prev_log_id` and no entries, this is a heartbeat.
+    /// Sends committed entries for the peer to append after `prev_log_id`, and returns whether the
+    /// peer's log matched. With no `prev_log_id` and no entries, this is a heartbeat.
     async fn send_committed_entries(
         &self,
         connection: &Connection,
@@ -318,7 +321,8 @@ impl PeerClient {
         }
     }
 
-    /// Opens a snapshot session on the peer for a new copy of the tables. Sends no data yet.
+    /// Asks the peer to prepare for receiving a new table copy. The peer responds with a session
+    /// id. Sends no rows yet.
     async fn start_table_copy(
         &self,
         connection: &Connection,
@@ -350,7 +354,7 @@ impl PeerClient {
         Ok(table_copy)
     }
 
-    /// Tries to resume an interrupted copy. Returns `false` if it cannot be resumed.
+    /// Tries to resume an interrupted table copy. Returns `false` if it cannot be resumed.
     async fn try_resume_table_copy(
         &self,
         connection: &Connection,
@@ -439,7 +443,7 @@ async fn throttle(message_started_at: Instant) {
     sleep(message_started_at.elapsed().min(PAUSE_MAX)).await;
 }
 
-/// Reads entries from the archive, falling back to the log.
+/// Reads Raft log entries from the log archive, or from the log itself if the archive lacks them.
 struct LogSource {
     archive_reader: Option<ArchiveReader>,
     log: LogStore,

@@ -77,9 +77,9 @@ enum FollowerStatus {
     NotFollowing,
 }
 
-/// The response to a combined heartbeat: the ids of the groups for which the responder needs a real
-/// AppendEntries. Each id comes with a flag, which is `true` if the responder follows the sender
-/// but is behind, and `false` if it does not follow the sender.
+/// The response to a combined heartbeat. It lists the ids of the groups for which the responder
+/// needs a real AppendEntries. The flag with each id is `true` if the responder follows the sender
+/// but is behind. It is `false` if the responder does not follow the sender.
 pub(crate) type GroupsNeedingAppend = Vec<(u16, bool)>;
 
 /// Peers' replica ids, each with the link to that peer.
@@ -93,19 +93,19 @@ pub(super) struct LivenessRegistry(Mutex<BTreeMap<u16, Weak<GroupLiveness>>>);
 pub(crate) struct GroupLiveness {
     raft: Raft,
     network: Arc<GroupNetwork>,
-    /// The index of the last entry that was applied.
+    /// Receives the index of the last entry that this replica has applied.
     applied_index: watch::Receiver<u64>,
     heartbeat_interval: Duration,
     /// How long after each heartbeat a follower neither campaigns nor votes for another candidate.
     lease_duration: Duration,
-    /// Delay between the expiry of the lease and an election. It is random, so that the replicas do
-    /// not all campaign at once.
+    /// Delay between the expiry of the leader's lease and an election. It is random, so that the
+    /// replicas do not all campaign at once.
     election_delay: Duration,
     /// When this follower last heard from its leader.
     last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
     follower_acks: Mutex<Option<FollowerAcks>>,
-    /// The replicas that confirmed this replica's leadership for the last linearizable read.
+    /// The replicas that confirmed this replica's leadership in the most recent ReadIndex round.
     last_read_index_quorum: Mutex<BTreeSet<u64>>,
 }
 
@@ -257,14 +257,14 @@ impl GroupLiveness {
     }
 
     /// Whether openraft is making no progress, because a log write is stuck or the group has
-    /// failed. Even then, openraft still reports this replica as the leader.
+    /// failed. openraft keeps reporting a stalled leader as the leader.
     fn is_stalled(&self) -> bool {
         self.network.log.stall_duration() > self.heartbeat_interval
             || self.failure_reason().is_some()
     }
 
-    /// Returns the heartbeat and its recipients, if this replica is the leader and all connected
-    /// members support combined heartbeats.
+    /// Returns this group's heartbeat and its recipients. Returns `None` unless this replica is the
+    /// leader and all connected members support combined heartbeats.
     ///
     /// Also turns openraft's own heartbeats and timer ticks off if the group is quiet, and on
     /// otherwise.

@@ -14,8 +14,9 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent catch-up transfers.
 const CONCURRENT_TRANSFERS_MAX: usize = 4;
-/// Maximum number of interrupted table copies kept. Each one pins a point-in-time view of the
-/// tables, and a thread that is blocked until its next chunk is consumed.
+/// Maximum number of interrupted table copies kept. Each one keeps a point-in-time view of the
+/// tables alive. It also occupies a reader thread, which stays blocked until its next chunk is
+/// consumed.
 const INTERRUPTED_COPIES_MAX: usize = 8;
 
 /// An outgoing copy of a group's tables.
@@ -27,10 +28,10 @@ pub(super) struct OutgoingTableCopy {
     pub(super) session_id: u64,
     /// Number of bytes that the replica has acknowledged.
     pub(super) acknowledged_bytes: u64,
-    /// The chunk being sent. It is unacknowledged, but the replica may have received it.
+    /// The chunk being sent. The replica has not acknowledged it, but may have received it.
     pub(super) pending_chunk: Option<Bytes>,
-    /// Set once all chunks have been sent. The peer may then have installed the copy, so it cannot
-    /// be resumed.
+    /// Set once all chunks have been sent. The replica may then have installed the tables, so the
+    /// table copy can no longer be resumed.
     pub(super) is_fully_sent: bool,
 }
 
@@ -98,8 +99,8 @@ impl OutgoingTransfers {
         });
     }
 
-    /// Removes the peer's interrupted copy. Returns it only if it was started under the same
-    /// `vote`, that is, by the same leader in the same term.
+    /// Removes the peer's interrupted table copy. Returns it only if the same leader started it in
+    /// the same term. `vote` identifies the current leader and term.
     pub(super) fn take_interrupted(
         &self,
         group_id: u16,
@@ -114,7 +115,8 @@ impl OutgoingTransfers {
         (copy.vote == vote).then_some(copy)
     }
 
-    /// Drops all interrupted copies to release their tables, and accepts no more.
+    /// Drops all interrupted table copies, which releases their views of the tables. No more are
+    /// kept afterwards.
     pub(super) fn close(&self) {
         drop(self.interrupted_copies.lock().take());
     }

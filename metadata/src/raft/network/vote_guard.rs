@@ -8,8 +8,9 @@
 //! - Once the replica has heard from a leader, the candidate's log must reach that leader's commit
 //!   position. A candidate with a shorter log could not win a correct election anyway.
 //! - Until then, the replica polls the other voters. The candidate's log must be at least as recent
-//!   as that of every voter that responds. This rule applies only for a limited time after startup,
-//!   because the voter with the most recent log may be unable to win.
+//!   as that of every voter that responds. This rule applies only for a limited time after startup.
+//!   Otherwise the group would stay without a leader if the voter with the most recent log cannot
+//!   win.
 //!
 //! Neither rule helps if all replicas that still have the entries are down when the rolled-back
 //! replica starts.
@@ -25,8 +26,8 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::FrameKind;
 use tenfour_types::Scaled;
 
-/// For this many election timeouts after startup, a replica denies its vote to any candidate whose
-/// log is older than that of a voter that it has polled.
+/// How long after startup the polled voters' log positions are used to deny votes, in election
+/// timeouts.
 const STARTUP_POLL_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Denies votes to candidates whose logs are known to be out of date. One per group.
@@ -37,7 +38,7 @@ pub(in crate::raft) struct VoteGuard(Mutex<KnownLogPositions>);
 struct KnownLogPositions {
     /// The highest commit position that a leader has sent since startup.
     committed_log_id: Option<LogId>,
-    /// The newest last log id that any other voter has reported to `poll_peer_logs`.
+    /// The most recent log position that any other voter has reported to `poll_peer_logs`.
     newest_peer_log_id: Option<LogId>,
     has_polled_peers: bool,
 }
@@ -68,8 +69,9 @@ impl VoteGuard {
 }
 
 /// Polls the other voters for their last log ids, from startup until the group has a leader or
-/// `STARTUP_POLL_ELECTION_TIMEOUTS` election timeouts have passed. Then waits forever, since a
-/// task that exits counts as a failure of the group.
+/// `STARTUP_POLL_ELECTION_TIMEOUTS` election timeouts have passed.
+///
+/// Never returns, because the exit of any of a group's tasks counts as a failure of the group.
 pub(in crate::raft) async fn poll_peer_logs(
     raft: Raft,
     network: Arc<GroupNetwork>,
@@ -108,9 +110,9 @@ pub(in crate::raft) async fn poll_peer_logs(
     std::future::pending::<()>().await;
 }
 
-/// Returns the last log id of a peer, by sending it a vote request with the lowest possible vote.
-/// Such a request changes nothing, and replicas at every feature level include their last log id in
-/// the rejection.
+/// Returns the last log id of a peer, by sending it a vote request with the lowest possible term
+/// and replica id. The peer rejects such a request without changing its state. Replicas of every
+/// release include their last log id in the rejection.
 async fn fetch_last_log_id(
     network: &GroupNetwork,
     peer_id: u64,

@@ -1,5 +1,5 @@
 //! One-time backfill of the derived data that older releases did not write to a metadata group's
-//! tables. This data is the stripe table's secondary index and the bucket usage counters.
+//! tables. There are two kinds: the stripe table's secondary index, and the bucket usage counters.
 //!
 //! The group's leader commits one command per batch of rows until all rows are processed. Progress
 //! is stored in the group's tables, so a new leader resumes where the old one stopped. In a new
@@ -81,8 +81,8 @@ impl BackfillKind {
                     if !self.commit_batch(&group).await {
                         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                     }
-                    // Pause for twice as long as the batch took, to leave two thirds of the time to
-                    // clients.
+                    // Pause for twice as long as the batch took, so that the group spends two
+                    // thirds of its time on client commands.
                     tokio::time::sleep(batch_started_at.elapsed() * 2).await;
                 }
                 None => tokio::time::sleep(POLL_INTERVAL.scaled()).await,
@@ -91,7 +91,8 @@ impl BackfillKind {
     }
 
     /// Returns whether the backfill is complete, or `None` if the table cannot be read. The local
-    /// table may lag, but a redundant backfill command is harmless.
+    /// table may lag and wrongly report it as incomplete. The resulting redundant backfill command
+    /// is harmless.
     async fn is_done_in_group(self, group: &RaftGroup) -> Option<bool> {
         let state_machine = group.state_machine.clone();
         let read_is_done = move || state_machine.read(|table, _| (self.is_done)(table));

@@ -3,13 +3,16 @@
 //! holds one shard of every stripe in that placement group.
 //!
 //! The balancer works in steps. Each step is one `MoveSlots` command, whose moves are chosen by
-//! `tenfour_placement::next_moves`. The command carries the map epoch that it was planned for. This
-//! keeps a slot from being moved twice, by two leaders or after a concurrent map change. The
-//! balancer has no persistent state, so a new leader continues from the cluster map.
+//! `tenfour_placement::next_moves`. The command carries the map epoch that it was planned for. That
+//! keeps a slot from being moved twice if two leaders plan the same step, or if the map changes
+//! concurrently. The balancer has no persistent state, so a new leader continues from the cluster
+//! map.
 //!
 //! Before each step, the balancer waits until all metadata groups have committed the last map
-//! change. The number of concurrent moves is limited. While more than half of that limit is in use,
-//! a new move is started only if its destination disk has few incoming moves.
+//! change.
+//!
+//! The number of concurrent moves is limited. While more than half of that limit is in use, a new
+//! move is started only if its destination disk has few incoming moves.
 
 use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
@@ -52,8 +55,8 @@ pub(in crate::server) async fn run_balancer(core: Arc<ReplicaCore>) {
             continue;
         };
         let plan_inputs = Some((view.map.epoch, view.rebalance_rate));
-        // At feature level 1, some replica may not support `MoveSlots`. That replica's cluster map
-        // would diverge.
+        // At feature level 1, some replica may not support `MoveSlots`. It would not apply the
+        // moves, so its cluster map would diverge.
         let is_feature_level_too_low = view.overview.feature_level == Level::FIRST;
         if inputs_with_no_moves == plan_inputs
             || is_feature_level_too_low

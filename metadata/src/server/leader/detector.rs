@@ -15,19 +15,19 @@
 //! doubled until its first heartbeat arrives, because the node must first discover the new leader.
 //!
 //! A node is marked out only if every placement group still has ten shards in service without it.
-//! Decoding a 10+4 stripe takes ten shards. With fewer, nothing can be rebuilt, and assigning the
-//! node's shards to other disks would only make the existing ones harder to find.
+//! Decoding a 10+4 stripe takes ten shards. With fewer, nothing can be rebuilt. Assigning the
+//! node's shards to other disks would then only make the existing shards harder to find.
 //!
 //! Opening large disks at startup can take a long time. Meanwhile, the node sends heartbeats but is
 //! not serving, so it is marked down. It is not marked out while its heartbeats continue, because
-//! the node itself detects a hung disk and reports it as poisoned. The exception is a node of an
-//! older release, which reports no per-disk status. It is marked out if it is still opening its
-//! disks after six times the normal out timeout.
+//! the node itself detects a hung disk and reports it as poisoned. A node of an older release
+//! reports no per-disk status, so a hung disk would go unnoticed. Such a node is marked out if it
+//! is still opening its disks after six times the normal out timeout.
 //!
-//! Each gateway holds a lease. The lease delays garbage collection of everything deleted since the
-//! gateway's last heartbeat, so a silent gateway's lease must be ended. This is safe even if the
-//! gateway was only suspended. Its later commits under that lease are rejected, and it then
-//! acquires a new lease.
+//! Each gateway holds a lease, which is its session with the metadata service. The lease delays
+//! garbage collection of everything deleted since the gateway's last heartbeat, so a silent
+//! gateway's lease must be ended. This is safe even if the gateway was only suspended. Its later
+//! commits under that lease are rejected, and it then acquires a new lease.
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
@@ -118,7 +118,8 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     }
 }
 
-/// The heartbeats that the leader has received.
+/// The storage nodes' heartbeats that the leader has received, and the times needed to measure each
+/// node's silence.
 struct HeartbeatObservations<'a> {
     heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
     leadership_started_at: Instant,
@@ -239,8 +240,8 @@ fn plan_lease_expiries(
 /// Returns whether every placement group has at least ten shards in service, which is enough to
 /// rebuild the other four. Shards on down nodes or on unhealthy disks do not count.
 ///
-/// All 14 shard positions (slots) of a placement group are checked. New stripes may use fewer, but
-/// older stripes may use them all.
+/// A slot is one of a placement group's 14 shard positions. All slots are checked, because older
+/// stripes may use them all even if new stripes use fewer.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
     // A slot that is being moved counts only if its new disk and all its source disks are serving.

@@ -18,7 +18,7 @@ use tenfour_metadata_client::client::{Metadata, MetadataClientOptions};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
-/// Poll interval after a failure or while idle.
+/// Maximum wait before checking for fences again, after a failure or while idle.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const FENCES_PER_BATCH_MAX: usize = 64;
 /// Timeout for committing one fence, after which it is retried.

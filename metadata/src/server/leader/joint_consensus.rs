@@ -1,10 +1,12 @@
 //! Completes interrupted membership changes.
 //!
 //! A membership change has two steps. The first enters joint consensus, in which a group needs a
-//! majority of both the old and the new voters. The second leaves joint consensus. Normally the
-//! task that started the change takes the second step as soon as the first is committed. If that
-//! task or the leader fails in between, the group would keep depending on removed replicas. This
-//! module then makes the group's leader take the second step.
+//! majority of both the old and the new voters. The second leaves joint consensus.
+//!
+//! Normally the task that started the change takes the second step as soon as the first is
+//! committed. If that task or the leader fails in between, the group stays in joint consensus and
+//! keeps depending on the replicas that were to be removed. This module then makes the group's
+//! leader take the second step.
 
 use crate::raft::RaftGroup;
 use crate::raft_types::LogId;
@@ -15,8 +17,8 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 
-/// Time allowed for the initiator of a membership change to leave joint consensus (the second
-/// step). This includes retrying with the next leader.
+/// Time allowed for the task that started a membership change to take the second step. This
+/// includes retrying with a new leader.
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For each group in joint consensus, the log id of the joint configuration and when it was first
@@ -46,8 +48,8 @@ impl JointConsensusMonitor {
 }
 
 /// Makes the group leave joint consensus, and returns whether that succeeded. Does nothing while
-/// another membership change is running, because that change takes over from the joint
-/// configuration.
+/// another membership change is running, because that change will replace the joint configuration
+/// itself.
 async fn complete_membership_change(core: Arc<ReplicaCore>, group_id: MetaGroupId) -> bool {
     let membership_lock_attempt = core
         .membership_locks

@@ -39,11 +39,11 @@ use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between the extra commits that gateways request. They are limited because each
-/// commit is repeated in every metadata group.
+/// Minimum interval between the extra commits that gateways request. Their rate is limited because
+/// each commit is repeated in every metadata group.
 const REQUESTED_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// Maximum rate of cluster time relative to the replica's own clock. The rate is above 1 so that
-/// cluster time can catch up after the nodes' clocks were behind.
+/// Maximum rate of cluster time relative to the replica's own clock. The rate is above 1, so that
+/// cluster time can catch up if it has fallen behind.
 const SPEEDUP_MAX: u32 = 2;
 /// The start of 2025, in Unix milliseconds. An earlier clock is considered unset.
 const CLOCK_VALID_FROM_MS: u64 = 1_735_689_600_000;
@@ -189,8 +189,8 @@ struct TimeTracker {
     /// learned of it.
     latest_time: Option<(u64, Instant)>,
     /// Whether this replica has seen cluster time advance at a plausible rate. The rate limit
-    /// applies only once this is set. Jumps caused by replaying a log or installing a snapshot do
-    /// not set it.
+    /// applies only once this is set. Replaying a log or installing a snapshot makes cluster time
+    /// jump, which does not set this flag.
     has_seen_live_advance: bool,
 }
 
@@ -205,7 +205,7 @@ impl TimeTracker {
                 let elapsed =
                     now.saturating_duration_since(observed_at) + 2 * POLL_INTERVAL.scaled();
                 // Never clear the flag. If one commit is observed late and the next on time, the
-                // advance looks too fast. That must not lift the rate limit.
+                // advance looks faster than it was. That must not lift the rate limit.
                 self.has_seen_live_advance |= time_ms - latest_ms <= max_advance_ms(elapsed);
                 self.latest_time = Some((time_ms, now));
             }
@@ -225,8 +225,9 @@ impl TimeTracker {
         self.latest_time.is_none_or(needs_update)
     }
 
-    /// Returns the next time to commit: the nodes' majority time, capped by the rate limit. Returns
-    /// `None` if that would not advance cluster time.
+    /// Returns the next time to commit. This is `majority_clock_ms`, the time that most nodes'
+    /// clocks have reached, capped by the rate limit. Returns `None` if that would not advance
+    /// cluster time.
     fn next_commit_time_ms(&self, majority_clock_ms: u64, now: Instant) -> Option<u64> {
         let (latest_ms, observed_at) = self.latest_time?;
         let max_ms = if self.has_seen_live_advance {
@@ -261,7 +262,8 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// Returns the majority time for these node clocks; `None` is a silent node.
+    /// Returns the time that a majority of these node clocks have reached. `None` stands for a node
+    /// that sends no heartbeats.
     fn majority_time_of(clocks_ms: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());

@@ -1,16 +1,16 @@
 //! Starts metadata Raft groups that move to this replica, and removes those that move away.
 //!
-//! **Rejoining safely.** A replica that leaves a group keeps only its persisted Raft vote. It must
-//! not return as a voter with an empty log. It could then help elect a leader that lacks entries
-//! which the replica had acknowledged. On leaving, the replica therefore records the log index of a
-//! membership entry that excludes it. It takes no part in elections until its log has a later entry
-//! that makes it a member again (`RaftGroup::may_vote`).
+//! **Rejoining safely.** A replica that leaves a group keeps only its persisted Raft vote. If it
+//! returned as a voter with an empty log, it could help elect a leader that lacks entries which the
+//! replica had acknowledged. To prevent this, the replica records its *departure index*: the log
+//! index of a membership entry that excludes it. It takes no part in elections until its log has a
+//! later entry that makes it a member again (`RaftGroup::may_vote`).
 //!
 //! **Removing safely.** The replica first pauses the group. A paused group accepts no messages from
 //! peers, and so acknowledges no further entries. The replica then asks the group's leader for the
-//! member list, and removes the group only if the list omits this replica. All of the replica's
-//! acknowledgements precede that query. A leader that still relies on them lists the replica as a
-//! member, so no needed data is ever removed.
+//! member list, and removes the group only if the list omits this replica. If the leader still
+//! relied on one of the replica's earlier acknowledgements, it would list the replica as a member.
+//! No needed data is therefore ever removed.
 
 use crate::raft::RaftGroup;
 use crate::server::ReplicaCore;
@@ -23,9 +23,9 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for groups that have moved away. It is short because a replica that has
-/// been removed from a group no longer hears from the leader, and starts elections. Each election
-/// raises its term, which would disrupt the group if it later moved back.
+/// Interval between checks for groups that have moved away. It is short because a removed replica
+/// no longer hears from the group's leader, and so starts elections. Each election raises the
+/// replica's term. A high term would disrupt the group if it later moved back to this replica.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -155,7 +155,7 @@ async fn start_empty_group(
 }
 
 /// Unregisters the group if its leader confirms that this replica is not a member. In that case,
-/// returns the log index of the membership entry that excludes this replica.
+/// returns the departure index.
 ///
 /// The leader is asked twice. The first query avoids pausing the group needlessly. The second is
 /// sent while the group is paused, which makes the removal safe.
@@ -191,8 +191,7 @@ async fn membership_index_if_removed(
 }
 
 /// Stops a group that has moved away, and deletes its data. `departed_group` holds the running
-/// group and the log index of the membership entry that excludes this replica. It is `None` when
-/// resuming a removal after a restart.
+/// group and the departure index. It is `None` when resuming a removal after a restart.
 async fn stop_and_delete_group(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,

@@ -4,9 +4,9 @@
 //! configuration group) moves one group at a time, and records each group's location in group 0
 //! ([`mover`]).
 //!
-//! That record is not authoritative. The membership in the group's own Raft log is. A replica
-//! starts a group when the group's leader treats it as a member, and removes the group when it is
-//! no longer a member ([`host`]).
+//! The recorded location may be stale. Only the membership in the group's own Raft log is
+//! authoritative. A replica starts a group when the group's leader treats the replica as a member.
+//! It removes the group once it is no longer a member ([`host`]).
 
 mod host;
 mod mover;
@@ -43,9 +43,9 @@ pub(super) fn handle_unhosted_group_request(
     RequestError::NotLeader(None)
 }
 
-/// Picks a random other replica that hosts the group, according to group 0. Returns its id and
-/// address. May return `None` while a split is creating the group, since it starts on some replicas
-/// before others.
+/// Returns the id and address of a random other replica that hosts the group, according to group 0.
+/// May return `None` while a split is creating the group, because the new group starts on some
+/// replicas before others.
 fn pick_other_hosting_replica(core: &ReplicaCore, group_id: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster_state.local_view().ok()?;
     let location = view.group_locations.as_ref()?.groups.get(&group_id)?;

@@ -1,12 +1,12 @@
-//! The mover moves metadata Raft groups between replicas. It also records each group's location,
-//! which is the set of replicas that host it. It runs on the leader of group 0 (the cluster
-//! configuration group).
+//! The mover is the task that moves metadata Raft groups between replicas. It runs on the leader of
+//! group 0 (the cluster configuration group). It also records each group's location, which is the
+//! set of replicas that host the group.
 //!
 //! The mover has no persistent state of its own. It derives each step from the moved group's
 //! current membership, as reported by that group's leader. A new leader of group 0 can therefore
-//! resume after any failure. Late or duplicate requests have no effect.
+//! resume a move after any failure. Late or duplicate requests have no effect.
 //!
-//! The mover's only in-memory state is its record of stalled moves ([`StalledMoves`]). It cancels a
+//! In memory, the mover tracks only which moves have stalled ([`StalledMoves`]). It cancels a
 //! stalled move with `CancelGroupMove`, as an operator would.
 
 use super::plan::{self, MoveStep};
@@ -130,8 +130,9 @@ async fn execute_next_step(
             if !stalled_moves.was_last_step_rejected() {
                 tracing::info!(%group, from = source_replica, to = destination_replica, "moving a metadata group");
             }
-            // The learner may take a long time to catch up with a large group. Stop waiting if the
-            // move ends meanwhile, for example because it is cancelled.
+            // The destination joins as a Raft learner, and may take a long time to catch up with a
+            // large group. Stop waiting if the move ends meanwhile, for example because it is
+            // cancelled.
             tokio::select! {
                 result = metadata.add_learner_to_group(group, destination_replica, address) => result?,
                 () = wait_until_move_ends(core, group_move) => return Ok(()),
@@ -254,7 +255,7 @@ async fn update_recorded_locations(
     result
 }
 
-/// Starts moving a group to a replica that hosts fewer groups, if there is a suitable one.
+/// If some replicas host more groups than others, starts one move to even out the difference.
 async fn start_move_if_unbalanced(
     core: &ReplicaCore,
     metadata: &Metadata,

@@ -8,9 +8,9 @@ use tenfour_types::MetaGroupId;
 /// The next step of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MoveStep {
-    /// Add the new replica as a learner, then make it a voter in place of the old one.
+    /// Add the destination replica as a learner, then make it a voter in place of the source.
     AddReplica,
-    /// Remove the new replica, which is still a learner.
+    /// Remove the destination replica, which is still a learner.
     RollBack,
     /// End the move, and record the group's current voters as the replicas that host it.
     Finish,
@@ -29,7 +29,7 @@ pub(super) fn next_step(members: &ConfirmedMembers, group_move: &GroupMove) -> M
         members.voters.contains(source_replica) && !members.voters.contains(destination_replica);
     match (can_continue, members.learners.contains(destination_replica)) {
         (true, _) if !is_cancelled => MoveStep::AddReplica,
-        // The move was cancelled, or the old replica has left the group for another reason.
+        // The move was cancelled, or the source replica has left the group for another reason.
         (_, true) => MoveStep::RollBack,
         _ => MoveStep::Finish,
     }
@@ -92,7 +92,7 @@ mod tests {
     use tenfour_types::ClusterId;
 
     /// A request that the leader of the cluster configuration group (group 0) sends to drive a
-    /// move. It may take effect long after that leader was replaced.
+    /// move. The request may take effect long after its sender has lost the leadership.
     enum DelayedRequest {
         AddLearner(GroupMove),
         ChangeVoters {
@@ -224,7 +224,7 @@ mod tests {
                     }
                 }
             }
-            // Without further faults, the last leader completes the move.
+            // Once requests are no longer delayed, the move must complete.
             for _ in 0..10 {
                 simulation
                     .next_request()
@@ -283,7 +283,7 @@ mod tests {
                 MoveStep::Finish,
                 MoveStep::Finish,
             ),
-            // An operator has meanwhile replaced the old replica with another one.
+            // An operator has meanwhile replaced the source replica with another one.
             (
                 make_members(&[2, 3, 5], &[4]),
                 MoveStep::RollBack,

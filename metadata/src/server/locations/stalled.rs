@@ -1,7 +1,7 @@
 //! Detects when the move of a metadata group to another replica has stalled.
 //!
-//! Copying a group may take hours, and only the two replicas involved know its progress. A long
-//! duration therefore does not show that a move has stalled. Repeated rejections do.
+//! Copying a group may take hours, and only the two replicas involved know its progress. A move
+//! therefore counts as stalled when its steps are rejected repeatedly, not when it takes long.
 //!
 //! Until the copy is complete, the task that drives the move keeps asking the group's leader to add
 //! the destination replica as a learner. Each time, the leader contacts the destination. If the
@@ -156,7 +156,7 @@ mod tests {
                 "after {minute} minutes"
             );
         }
-        // While the group has no leader, the new replica's state is unknown.
+        // While the group has no leader, the destination's state is unknown.
         let no_leader_error = Err(MetadataError::Unavailable(
             "the group has no leader".to_owned(),
         ));

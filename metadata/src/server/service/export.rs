@@ -3,9 +3,11 @@
 //! bounded.
 //!
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
-//! after a majority has confirmed its leadership. A follower freezes its tables once it has applied
-//! the log index that the client obtained from the leader. The object metadata groups (1..n) can
-//! also export only the changes since an earlier snapshot.
+//! after a majority has confirmed its leadership. To export from a follower, the client first gets
+//! a log index from the leader. The follower freezes its tables once it has applied that index.
+//!
+//! An export of an object metadata group (groups 1..n) can be incremental. It then contains only
+//! the changes since an earlier snapshot.
 //!
 //! A fence is a numbered change in the cluster configuration group (group 0) that every other group
 //! also commits. The response includes the number of the exported group's last fence. The client
@@ -117,8 +119,8 @@ async fn start_export_on_leader(request: InboundRequest) {
     }
 }
 
-/// Like `start_export_on_leader`, but followers can serve it too, once they have applied
-/// `options.min_applied_index`. Only for groups 1..n.
+/// Like `start_export_on_leader`, but a follower can serve the export too, once it has applied
+/// `options.min_applied_index`. Group 0 cannot be exported this way.
 async fn start_export_with_options(request: InboundRequest, options: ExportOptions) {
     let (core, group_id) = (Arc::clone(&request.core), request.frame.group_id);
     let Some(raft_group) = core.hosted_group(group_id).filter(|_| group_id != 0) else {
@@ -203,7 +205,7 @@ async fn register_and_serve_export(
     }
 }
 
-/// Keeps an export listed in `ActiveExports` until dropped. The entry is thus removed no matter how
+/// Keeps an export listed in `ActiveExports` until dropped, so that the entry is removed however
 /// the export's task ends.
 struct ExportRegistration {
     core: Arc<ReplicaCore>,

@@ -4,10 +4,10 @@
 //!
 //! Only the group's leader knows the current membership, so it makes all changes, one at a time.
 //!
-//! A replica's store is its data on disk, and is identified by an incarnation number. A learner
-//! must start with an empty store and a replica id that has never been used. A replica that lost
-//! its store therefore rejoins as a learner under a new id. A single change then promotes the new
-//! id to voter and removes the old id.
+//! A replica's *store* is its data on disk. Each store has a random id, its *incarnation*. A
+//! learner must start with an empty store and a replica id that has never been used. A replica that
+//! lost its store therefore rejoins as a learner under a new replica id. A single membership change
+//! then promotes the new id to voter and removes the old id.
 
 use crate::raft::{RaftGroup, RequestError};
 use crate::raft_types::{LogId, Replica};
@@ -52,7 +52,8 @@ fn membership_log_id(group: &RaftGroup) -> (u64, u64) {
 }
 
 /// Returns the current voter sets. There is normally one. During a membership change, or after an
-/// interrupted one, Raft is in joint consensus and there are two: the old set, then the new one.
+/// interrupted one, Raft is in joint consensus. This function then returns the old set, followed by
+/// the new one.
 fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
     group
         .raft
@@ -66,10 +67,10 @@ fn current_voter_sets(group: &RaftGroup) -> Vec<BTreeSet<u64>> {
 
 /// Returns the voters that result from adding `added_voter` and removing `removed_ids`.
 ///
-/// If an interrupted change left two voter sets, the result is normally based on the new set. The
-/// exception is a rollback: a request that adds no voter, and removes a replica that the
-/// interrupted change was adding. A rollback is based on the old set, so the replica that was being
-/// replaced stays a voter.
+/// If an interrupted change left two voter sets, the result is normally based on the new set. A
+/// rollback is based on the old set instead, so that the replica that was being replaced stays a
+/// voter. A request is a rollback if it adds no voter, and removes a replica that the interrupted
+/// change was adding.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
     added_voter: Option<u64>,
@@ -148,8 +149,8 @@ pub(in crate::server) async fn handle_confirm_members_request(request: &InboundR
     }
 }
 
-/// Returns the membership as confirmed by a majority, or `None` during a change. Fails if this
-/// replica is not the leader.
+/// Returns the current membership, after a majority has confirmed that this replica is the leader.
+/// Returns `None` during a membership change. Fails if this replica is not the leader.
 async fn read_confirmed_members(group: &RaftGroup) -> Result<Option<ConfirmedMembers>, ()> {
     let read_committed_membership = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
@@ -255,8 +256,9 @@ async fn validate_new_member(
     Ok(learner)
 }
 
-/// Retries while openraft rejects the change because an earlier change is uncommitted. The earlier
-/// change may come from another operator, or from the previous leader's log.
+/// Retries `attempt_change` while openraft rejects it because an earlier membership change is
+/// uncommitted. The earlier change may come from another operator, or from the previous leader's
+/// log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &RaftGroup,
     attempt_change: impl Fn() -> F,
@@ -377,10 +379,10 @@ async fn apply_replacement(
     }
     let voter_sets = current_voter_sets(group);
     let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
-    // If the lost member was only a learner, its replacement stays a learner too, provided that a
-    // group may be hosted on a subset of the replicas. That is not allowed after a restore from
-    // backup, for example. All replicas then host every group, so every joining replica must become
-    // a voter.
+    // If the lost member was only a learner, its replacement stays a learner too. That requires the
+    // cluster to allow hosting a group on a subset of the replicas. Otherwise, for example after a
+    // restore from backup, all replicas host every group, so every joining replica must become a
+    // voter.
     if !replacement.lost_member_ids.is_empty()
         && !replacement.lost_member_ids.iter().any(is_voter)
         && allows_partial_group_hosting(core)
@@ -403,11 +405,11 @@ fn allows_partial_group_hosting(core: &ReplicaCore) -> bool {
         .is_ok_and(|view| view.group_locations.is_some())
 }
 
-/// Adds a learner and waits until it has caught up. An existing learner is not added again, because
-/// openraft would rewrite the membership and restart all of the group's replication, including any
-/// snapshot transfer to the learner.
+/// Adds a learner and waits until it has caught up. An existing learner is not added again. Adding
+/// it again would make openraft restart all of the group's replication, including any snapshot
+/// transfer to the learner.
 ///
-/// This function also waits until the learner has the log entry that added it. openraft's own check
+/// A learner counts as caught up only once it has the log entry that added it. openraft's own check
 /// only requires a lag of at most a few entries, which even an empty learner meets in a new group.
 /// Such a learner could be promoted before it has started its Raft instance for the group, or
 /// before it is allowed to vote. One more failure would then cost the group its majority.
@@ -505,14 +507,16 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the member that the new replica `new_replica_id` replaces. That member has lost its store, and the new
-/// replica now responds at its address. Returns `None` if the group needs no change.
+/// Finds the member that the new replica `new_replica_id` replaces. That member has lost its store,
+/// and the new replica now responds at its address. Returns `None` if the group needs no change.
 ///
 /// Several replicas may lose their stores at the same time and choose the same new id. Group 0
-/// admits only one of them. An object group accepts the admitted replica, even if the member that
-/// it replaces has already been removed from the group. An object group rejects any replica that
-/// group 0 has not admitted, because a removed replica keeps trying to rejoin for as long as it
-/// runs.
+/// admits only one of them, and the object groups follow its decision:
+///
+/// - They accept the admitted replica, even if the member that it replaces has already left the
+///   group.
+/// - They reject any other replica. This matters because a removed replica keeps trying to rejoin
+///   for as long as it runs.
 async fn find_replacement(
     core: &ReplicaCore,
     group: &RaftGroup,
@@ -583,9 +587,9 @@ async fn find_replacement(
     }))
 }
 
-/// Asks the process at each member's address to identify itself. Returns the members whose address
-/// is now used by replica `replica_id`, each with the greeting that the replica sent. Also tries
-/// the address that group 0 has recorded for `replica_id`.
+/// Asks the process at each member's address to identify itself with a greeting. Also asks at the
+/// address that group 0 has recorded for `replica_id`. Returns the members at whose address replica
+/// `replica_id` responded, each with that greeting.
 async fn find_members_answering_as(
     core: &ReplicaCore,
     group: &RaftGroup,
@@ -631,8 +635,8 @@ async fn identify_and_validate_replica(
             address: address.clone(),
         });
     }
-    // The replica may have fewer groups than the cluster: after it joins, it starts any groups that
-    // splits have created.
+    // The replica may have fewer groups than the cluster, because it starts the groups created by
+    // splits only after it joins.
     let known_group_count = core
         .cluster_state
         .local_view()

@@ -57,9 +57,9 @@ const TASKS_PER_CONNECTION_MAX: usize = 1024;
 /// Long-poll timeout: a watch request gets a response after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command waits for its fence to complete. A fence is a change to group 0 (the cluster
-/// configuration group) that every other metadata group must also commit.
+/// configuration group). It is complete once every other metadata group has committed it too.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause after a failed accept, such as when file descriptors run out.
+/// Pause after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn accept_connections(core: Arc<ReplicaCore>, listener: TcpListener) {
@@ -327,8 +327,8 @@ impl InboundConnection {
     }
 
     /// Responds to a peer's batched Raft heartbeats. A peer that gets no response considers this
-    /// replica failed. This function therefore runs inline, where `TASKS_PER_CONNECTION_MAX` cannot
-    /// cause a rejection.
+    /// replica failed. The heartbeats are therefore handled without spawning a task, so that
+    /// `TASKS_PER_CONNECTION_MAX` cannot cause a rejection.
     fn handle_group_heartbeats(&self, peer_id: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
@@ -432,9 +432,9 @@ impl InboundConnection {
                 )
             });
         } else {
-            // Only a leader with a quorum may acknowledge the heartbeat. A leader without one may
-            // already have been replaced, and does not know by whom. Return an error, so that the
-            // storage node finds the new leader before that leader marks the node down.
+            // Only a leader with a quorum may acknowledge the heartbeat. Without a quorum, this
+            // replica may have been replaced by a leader that it does not know. Return an error, so
+            // that the storage node finds the new leader before that leader marks the node down.
             let error =
                 RequestError::NotLeader(self.core.leader_id_and_address(0).filter(|_| !is_leader));
             self.outbox
@@ -444,8 +444,8 @@ impl InboundConnection {
     }
 }
 
-/// Commits a group 0 command. If the command is a fence, responds only after all other metadata
-/// groups have committed it too.
+/// Commits a group 0 command. If the other metadata groups must commit it too (as a fence),
+/// responds only after they all have.
 async fn handle_cluster_command(request: &InboundRequest) {
     let command = request
         .frame
@@ -562,11 +562,12 @@ async fn handle_digest(request: &InboundRequest) {
     }
 }
 
-/// Responds to a status request, depending on its body:
+/// Responds to a status request. The request's body selects the response:
 ///
-/// - Empty: the status.
-/// - `METRICS_REQUEST_BODY`: the metrics.
-/// - Anything else: the status, and how long each group's full memtables have waited for a flush.
+/// - Empty: the Raft status of each group.
+/// - `METRICS_REQUEST_BODY`: the replica's latency metrics.
+/// - Anything else: the Raft status, and how long each group's full memtables have waited for a
+///   flush.
 fn handle_status(request: &InboundRequest) {
     let status = replica_status(&request.core);
     if request.frame.body.is_empty() {

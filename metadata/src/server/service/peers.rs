@@ -22,7 +22,7 @@ const SNAPSHOT_IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
 /// cannot write its log.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// How long a group rejects snapshots after running out of disk space. Immediate retries would be
-/// wasteful, since each restarts the transfer from the beginning.
+/// wasteful, since each retry restarts the transfer from the beginning.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A snapshot being received.
@@ -45,8 +45,9 @@ struct SpaceReservation {
 
 impl SpaceReservation {
     /// Adds `additional_bytes` to the reservation. Fails unless `free_disk_bytes` can hold a second
-    /// copy of all incoming snapshots. That space is needed because installing a snapshot writes
-    /// tables of about the snapshot's size, and openraft stops the group if the installation fails.
+    /// copy of all incoming snapshots. Installing a snapshot needs that space, because it writes
+    /// tables of about the snapshot's size. If the installation failed, openraft would stop the
+    /// group.
     fn reserve(&mut self, additional_bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
         self.bytes += additional_bytes;
         let total_bytes = self
@@ -74,8 +75,8 @@ fn disk_full_error() -> io::Error {
     )
 }
 
-/// Holds a group's incoming snapshot, if there is one. Shared with the blocking task that writes
-/// each chunk, so that a write in progress is not lost if the connection breaks.
+/// Holds a group's incoming snapshot, if there is one. The slot is shared with the blocking task
+/// that writes each chunk, so that a write in progress is not lost if the connection breaks.
 type SnapshotSlot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
@@ -309,7 +310,8 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     /// With openraft's timers alone, a follower would start an election after two seconds without a
-    /// message. The test waits until openraft on a follower has seen no message for four seconds.
+    /// message. Batched heartbeats bypass openraft, and must prevent that election. The test waits
+    /// until openraft on a follower has seen no message for four seconds.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn idle_group_keeps_leader_without_openraft_heartbeats() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
 //! Size limit for the cluster configuration. The limit applies only while the cluster's feature
-//! level is below 4, because all buckets and users are then sent in a single message. If the
+//! level is below 4. At those levels, all buckets and users are sent in a single message. If the
 //! configuration exceeded the maximum message size, even requests to remove buckets or users would
 //! fail.
 //!
@@ -206,7 +206,8 @@ mod tests {
         }
         let bucket_name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
         let mut bucket_count = 0;
-        // Check only every 100 buckets, since the check is linear in the config's size.
+        // Check only once per 100 buckets, since the check takes time linear in the configuration's
+        // size.
         while bucket_count % 100 != 0
             || fits_within_limit(&config, &create_bucket_command(&bucket_name(bucket_count)))
         {

@@ -28,9 +28,9 @@ const REPLAY_BATCH_ENTRIES: u64 = 64;
 /// Maximum duration of one call to [`SplitCopy::replay`]. The limit lets the caller check for
 /// cancellation and low disk space even while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
-/// The copy is made durable (checkpointed) after this many log entries, or after
-/// `CHECKPOINT_BYTES`. Checkpoints allow the parent's log to be purged while the split is in
-/// progress.
+/// Number of applied log entries after which the copy is made durable (checkpointed). Reaching
+/// `CHECKPOINT_BYTES` also triggers a checkpoint. Checkpoints allow the parent's log to be purged
+/// while the split is in progress.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
@@ -118,7 +118,8 @@ impl SplitCopy {
         Ok(last_applied.filter(|_| is_expected_group).map(build_copy))
     }
 
-    /// Copies the parent's current state. Fails early if `stop_flag` is set.
+    /// Creates the copy from a snapshot of the parent's tables. Setting `stop_flag` cancels the
+    /// copying, which then fails.
     pub(super) fn create(
         factory: &GroupFactory,
         parent_state_machine: &StateMachine,
@@ -172,8 +173,8 @@ impl SplitCopy {
                 })?;
             // Fail if the copy is already past the split entry, because it may then lack rows that
             // belong to the child. This happens if the copy was made after the parent applied that
-            // entry, while this replica's view of group 0 (the cluster configuration) was still
-            // stale.
+            // entry. A stale local view of group 0 (the cluster configuration) can cause such a
+            // late copy.
             if has_parent_applied_split && self.applied_index > replay_until_index {
                 return Err(CopyError::LogGap);
             }
@@ -221,12 +222,14 @@ impl SplitCopy {
         Ok(())
     }
 
-    /// Returns the index up to which the copy no longer needs the parent's log.
+    /// Returns the log index of the copy's last checkpoint. The parent's log may be purged up to
+    /// it.
     pub(super) fn durable_index(&self) -> u64 {
         self.durable_index
     }
 
-    /// Returns whether enough was applied since the last checkpoint to need another.
+    /// Returns whether enough entries or bytes have been applied since the last checkpoint to need
+    /// another.
     pub(super) fn is_checkpoint_due(&self) -> bool {
         let entry_count = self.applied_index.saturating_sub(self.durable_index);
         entry_count >= CHECKPOINT_ENTRIES || self.bytes_since_checkpoint >= CHECKPOINT_BYTES

@@ -1,5 +1,5 @@
 //! Starts and removes a replica's metadata Raft groups, both at startup and at run time. A group's
-//! state consists of its Raft log and its tables, to which the log is applied.
+//! state consists of its Raft log, and the tables to which that log is applied.
 
 use crate::raft::{
     ClusterQueryHandler, GroupConfig, GroupError, GroupTables, PeerLinks, RaftGroup, RaftTiming,
@@ -118,8 +118,8 @@ impl GroupFactory {
     }
 
     /// Deletes the data of a group that has moved off this replica, except for the Raft vote.
-    /// `left_at_index` is the log index at which this replica stopped being a member. The removal
-    /// is repeated if a crash interrupts it.
+    /// `left_at_index` is the log index at which this replica stopped being a member. If a crash
+    /// interrupts the removal, it is repeated after the restart.
     pub(in crate::server) async fn remove_group(
         &self,
         group_id: MetaGroupId,

@@ -97,9 +97,9 @@ struct SplitWorker {
     last_copy_failed: bool,
     /// Whether all copies left on disk by aborted splits or moved groups have been removed.
     has_removed_stale_copies: bool,
-    /// Groups that already have a fence driver, whether they were known at startup or added since.
-    /// A fence is a configuration change that every group must commit. A fence driver is the task
-    /// that forwards fences from group 0 to one group.
+    /// The groups that already have a fence driver. A fence is a configuration change that every
+    /// group must commit. A fence driver is the task that forwards fences from group 0 to one
+    /// group.
     groups_with_fence_driver: BTreeSet<MetaGroupId>,
     /// Fence drivers of the groups added since startup.
     fence_drivers: JoinSet<()>,
@@ -154,9 +154,9 @@ impl SplitWorker {
         });
     }
 
-    /// Starts a fence driver for the group, unless it already has one. Every change to a bucket or
-    /// user waits until all groups have committed its fence. The leader of group 0 must therefore
-    /// run the driver even if it cannot start the group locally.
+    /// Starts a fence driver for the group, unless it already has one. The leader of group 0 must
+    /// run the driver even if it cannot start the group locally. Otherwise every change to a bucket
+    /// or user would block, because such a change waits until all groups have committed its fence.
     fn ensure_fence_driver(&mut self, group_id: MetaGroupId) {
         if self.groups_with_fence_driver.insert(group_id) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group_id);
@@ -215,8 +215,8 @@ impl SplitWorker {
         parent: MetaGroupId,
         child: MetaGroupId,
     ) -> Result<(), SplitError> {
-        // Compare the parent too. If a split is aborted, the next split reuses its child id,
-        // possibly with a different parent.
+        // Compare the parent id as well as the child id. If a split is aborted, the next split
+        // reuses its child id, possibly with a different parent.
         if self
             .parent_copy
             .as_ref()
@@ -352,7 +352,7 @@ impl SplitWorker {
         Ok(reply.map(drop)?)
     }
 
-    /// Deletes copies from which this replica will never start a group.
+    /// Deletes the copies on disk that will never become a child group.
     async fn remove_stale_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         if self.has_removed_stale_copies || view.splits.current_split.is_some() {
             return Ok(());

@@ -5,9 +5,9 @@
 //! 2. Divide the keys, once every voter has its own copy of the parent's tables.
 //! 3. Trim: delete from each of the two groups the rows that now belong to the other.
 //!
-//! The parent's leader coordinates the split. The leader of group 0, which holds the cluster
-//! configuration, cannot do so because it may not host the parent. After an election, the new
-//! leader resumes the split from the state in the tables.
+//! The parent's leader coordinates the split. The leader of group 0 (the cluster configuration
+//! group) cannot coordinate it, because that replica may not host the parent. After an election,
+//! the parent's new leader resumes the split from the state in the tables.
 //!
 //! A group is split automatically when its object count exceeds the split threshold.
 
@@ -40,8 +40,8 @@ const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_ROWS: u32 = 2048;
 /// Number of counting or trimming commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// Minimum time since the last leader change, in both the parent group and group 0, before the keys
-/// are divided. A leader change may indicate a power loss, which can destroy table copies that
+/// The keys are divided only after the leaders of the parent and of group 0 have been unchanged for
+/// this long. A leader change may indicate a power loss, which can destroy table copies that
 /// replicas have already reported to group 0. The delay gives those replicas time to report the
 /// loss.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
@@ -255,8 +255,8 @@ async fn commit_row_batches(
     join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
-/// Sends a command to the leader of group 0. Errors are ignored: a later iteration of `coordinate_splits` resends
-/// a command that did not take effect.
+/// Sends a command to the leader of group 0. Errors are ignored, because `coordinate_splits` later
+/// resends any command that did not take effect.
 async fn try_commit_cluster_command(metadata_client: &Metadata, command: ClusterCommand) {
     let _ = metadata_client.cluster_command_with_id(None, command).await;
 }

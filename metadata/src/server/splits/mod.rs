@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tenfour_metadata_client::api::cluster::SplitPhase;
 use tenfour_types::MetaGroupId;
 
-/// Free disk space required to create and keep a copy.
+/// Free disk space required to create and keep a copy of the parent's tables.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 
 /// The part of the parent's log that the copy needs.
@@ -63,8 +63,8 @@ impl SplitLogPin {
     }
 }
 
-/// If a split's copy needs the group's log, returns the index after which the log must be retained
-/// (pinned). The pin lasts until the child has started on this replica.
+/// Returns the index after which the group's log must be retained (pinned) for a split's copy, if
+/// any. The pin lasts until the child has started on this replica.
 ///
 /// If the disk is nearly full, the pin is released early, unless the split already relies on this
 /// replica's copy. A replica that has reported its copy to group 0 (the cluster configuration

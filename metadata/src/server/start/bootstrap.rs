@@ -4,11 +4,11 @@
 //! confirm that they know of no existing cluster, since an unreachable peer might know of one.
 //! Bootstrap happens only once (see `bootstrap_marker`).
 //!
-//! A replica's store is its data on disk, and is identified by an incarnation number. The first log
-//! entry of every Raft group records each member's incarnation. A replica that later loses its
-//! store is therefore never mistaken for the original member.
+//! A replica's *store* is its data on disk. Each store has a random id, its *incarnation*. The
+//! first log entry of every Raft group records each member's incarnation. A replica that later
+//! loses its store is therefore never mistaken for the original member.
 //!
-//! The groups' initial leaders are spread across the replicas.
+//! The initial leaders of the Raft groups are spread across the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -32,8 +32,8 @@ const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 const BOOTSTRAP_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bootstraps the cluster if this replica is configured to. Call this after the Raft groups have
-/// started. Fails if this replica's store was lost, which is the case if the cluster knows its id
-/// under a different incarnation.
+/// started. Fails if the cluster knows this replica's id under a different incarnation, which means
+/// that the replica's store was lost.
 pub(in crate::server) async fn bootstrap_if_configured(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
@@ -72,8 +72,8 @@ pub(in crate::server) async fn bootstrap_if_configured(
     Ok(())
 }
 
-/// Returns the members in the first log entry of group 0 (the cluster configuration group), waiting
-/// until Raft has loaded that entry.
+/// Waits until Raft has loaded the first log entry of group 0 (the cluster configuration group),
+/// and returns the members that it lists.
 async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
     let mut metrics_receiver = core.cluster_group().raft.metrics();
     let membership_wait = metrics_receiver.wait_for(|current_metrics| {
@@ -172,8 +172,8 @@ async fn collect_initial_members(
     Ok(members)
 }
 
-/// Spawns the rest of the bootstrap: initializing metadata groups 1..n on different replicas, and
-/// committing the cluster's first command.
+/// Spawns a task that finishes the bootstrap. The task initializes metadata groups 1..n on
+/// different replicas, and commits the cluster's first command.
 fn spawn_finish_bootstrap(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,

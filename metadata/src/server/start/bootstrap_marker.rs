@@ -84,8 +84,8 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !existing_markers(config).is_empty()
 }
 
-/// Why a replica's store is empty although a bootstrap marker exists. Covers only the cases in
-/// which no data was lost.
+/// A harmless reason why a replica's store is empty although a bootstrap marker exists. Lost data
+/// is reported as an error instead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreReason {
     /// The cluster has just been bootstrapped with this replica as a member.
@@ -94,9 +94,12 @@ pub(in crate::server) enum EmptyStoreReason {
     NotAddedYet,
 }
 
-/// Determines why the data directory is empty although a bootstrap marker exists. There are three
-/// cases: this is a new replica on a reused machine, this replica's store was lost, or all
-/// replicas' stores were lost. Waits indefinitely for the peers, and serves no requests meanwhile.
+/// Asks the peers why this replica's store is empty although a bootstrap marker exists. Waits
+/// indefinitely for them, and serves no requests meanwhile. There are three cases:
+///
+/// - This is a new replica on a reused machine.
+/// - This replica's store was lost.
+/// - The stores of all replicas were lost.
 pub(in crate::server) async fn resolve_empty_store(
     core: &ReplicaCore,
     config: &MetadataServerConfig,
@@ -163,7 +166,7 @@ async fn wait_until_member(core: &ReplicaCore) {
     }
 }
 
-/// Rejects a bootstrap that has no root user, since a root user cannot be added later.
+/// Fails if no root user is configured for the bootstrap, since a root user cannot be added later.
 ///
 /// The check is skipped if a marker exists, because the cluster then already has a root user. This
 /// replica may just not have applied the log entry that created it.

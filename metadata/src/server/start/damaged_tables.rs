@@ -31,9 +31,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
 const QUORUM_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Maximum random delay before a replica stops again, if it started with damaged tables. Stopping
-/// lets the next start retry the fetch that failed. A fetch can fail because the other replicas
-/// were restarting with damaged tables too, or because the disk is full.
+/// Maximum random delay before a replica stops again, if it failed to fetch new tables and so
+/// started with damaged ones. The next start retries the fetch. A fetch can fail because the other
+/// replicas were restarting with damaged tables too, or because the disk is full.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
@@ -97,7 +97,8 @@ fn first_damaged_group(core: &ReplicaCore) -> Option<(MetaGroupId, String)> {
         .find_map(|group| Some((group.id, group.state_machine.tables().repairable_damage()?)))
 }
 
-/// Adds any table damage to a fatal error's `reason`, as a possible cause.
+/// If any tables are damaged, prepends that damage to the `reason` of a fatal error, as a possible
+/// cause.
 pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: String) -> String {
     let Some((group_id, damage)) = first_damaged_group(core) else {
         return reason;

@@ -29,7 +29,7 @@ pub enum StartError {
     /// The directory belongs to another replica, or its store was lost.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The log store failed.
+    /// The store that holds the Raft logs failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("failed to open the tables of the metadata groups: {0}")]
@@ -54,8 +54,8 @@ pub enum StartError {
         peer: u64,
         address: HostPort,
     },
-    /// Bootstrap was requested, but the cluster was bootstrapped before and all replicas have lost
-    /// its data.
+    /// Bootstrap was requested, but the cluster was bootstrapped before, and no replica has the
+    /// cluster's data any more.
     #[error(
         "this cluster was already bootstrapped, but no replica has its data; refusing to replace \
          it with an empty cluster. Check that the disks of the metadata service are mounted. If \
@@ -84,8 +84,8 @@ pub enum StartError {
     /// Startup cannot proceed without other replicas, which are unreachable.
     #[error("{0}")]
     PeersUnreachable(String),
-    /// The cluster's feature level is higher than this release supports, so the stores may contain
-    /// data that it cannot read.
+    /// The cluster's feature level is higher than this release supports, so the store may contain
+    /// data that this release cannot read.
     #[error(
         "the cluster is at feature level {cluster_level}, but this process supports only level \
          {max_level}: run a newer version of tenfour. No data was modified"
@@ -108,8 +108,8 @@ impl StartError {
         )
     }
 
-    /// Returns whether the replica's store is missing or damaged, in which case the replica must
-    /// not rejoin under its old id. This includes `ClusterExists`, which means that the store is
+    /// Returns whether the replica's store is missing or damaged. If so, the replica must not
+    /// rejoin under its old id. `ClusterExists` counts as a missing store, because the store is
     /// empty although the peers belong to a cluster.
     pub(super) fn is_store_lost(&self) -> bool {
         match self {

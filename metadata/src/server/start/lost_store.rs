@@ -27,8 +27,8 @@ pub(super) enum EmptyStorePolicy {
 }
 
 /// Fails if the peers report that this replica's store was lost. If they do not respond in time,
-/// startup proceeds and the check continues in the background. That is safe, because the peers
-/// reject a member whose incarnation has changed.
+/// startup proceeds and the check continues in the background. Proceeding is safe, because the
+/// peers reject a member whose incarnation has changed.
 pub(super) async fn check_for_lost_store(
     core: &Arc<ReplicaCore>,
     policy: EmptyStorePolicy,

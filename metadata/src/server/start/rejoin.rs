@@ -1,16 +1,18 @@
 //! Rejoins the cluster after a metadata replica's store (its data on disk) was lost or damaged. The
-//! replica rejoins under a new id, with an empty directory. It is a learner until it has caught up.
+//! replica rejoins under a new id, with an empty directory. It is a Raft learner until it has
+//! caught up.
 //!
 //! The old id is never reused, because the replica no longer knows which Raft votes it cast or
-//! which log entries it acknowledged. The other replicas add the new replica and remove the old
-//! one. As long as they form a majority of every Raft group, they hold every acknowledged write.
+//! which log entries it acknowledged. The other replicas add the new id and remove the old one. As
+//! long as they form a majority of every Raft group, they hold every acknowledged write.
+//!
 //! The old store is moved aside only after that majority has responded, since it might otherwise
 //! hold the last copy of some data. The most recent old store is kept in the `lost/` subdirectory.
 //!
 //! After a rejoin, the stored replica id differs from the id in the configuration file. The data
-//! directory therefore also records the configured id, and startup checks it. The check detects a
-//! directory that was copied to another machine. A replica started on such a copy would duplicate
-//! the original, and must not vote.
+//! directory therefore also records the configured id. Startup compares that record with the
+//! configuration file, to detect a directory that was copied to another machine. A replica started
+//! on such a copy would duplicate the original, and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -32,8 +34,8 @@ const LOST_DIR: &str = "lost";
 /// File that records the replica's id from the configuration file, once the replica has rejoined
 /// under a different id.
 const CONFIGURED_ID_FILE: &str = "configured-id";
-/// How long to wait for a majority of the other replicas. After that, the start fails and should be
-/// retried.
+/// How long to wait for a majority of the other replicas. After that, startup fails with a
+/// retryable error.
 const PEER_MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group to admit the new replica, after which the request is retried.
@@ -229,8 +231,8 @@ fn is_known_group(core: &ReplicaCore, group_id: MetaGroupId) -> bool {
         || core.cluster_state.local_view().is_ok_and(is_listed_in_view)
 }
 
-/// Asks every group to admit this replica in place of the lost member that had the same address.
-/// Idempotent.
+/// Asks every Raft group to admit this replica in place of the lost member that had the same
+/// address. Repeating the request is harmless.
 pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
     let metadata_client = Metadata::unconnected(&MetadataClientOptions {
         cluster: core.hello.cluster,

@@ -3,8 +3,10 @@
 //! number, so numbers are never reused.
 //!
 //! An incremental backup can be restored only with the full backup that it depends on. From cluster
-//! feature level 3 on, a full backup and its incremental backups therefore expire together. Backups
-//! that may build on each other share a series id. The id 0 means that there is no series.
+//! feature level 3 on, a full backup and its incremental backups therefore expire together.
+//!
+//! A *series* is a sequence of backups that may build on each other. Its backups share a series id.
+//! The id 0 means that there is no series.
 //!
 //! Invariant: the last restorable backup is never removed.
 
@@ -42,8 +44,8 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
     )
 }
 
-/// Forces the next backup after a restore to be a full one: clears the series id, and abandons any
-/// full backup that was in progress.
+/// Forces the next backup after a restore to be a full one. To do so, clears the series id and
+/// abandons any full backup that was in progress.
 ///
 /// `required_backups` are the older backups that the restored backup depends on. They are added to
 /// the retained backups if they are missing.
@@ -127,8 +129,9 @@ pub(super) fn start_full_backup(
     Ok(reply)
 }
 
-/// Records a completed backup, below feature level 3. Rejects the backup if a later one has already
-/// completed, because the data of such a superseded backup may be partly deleted.
+/// Records a completed backup. Used below feature level 3, where backups are never incremental.
+/// Rejects the backup if a later one has already completed, because the data of such a superseded
+/// backup may be partly deleted.
 pub(super) fn finish_standalone_backup(
     txn: &mut ClusterTxn<'_>,
     backup: &BackupInfo,
@@ -137,10 +140,10 @@ pub(super) fn finish_standalone_backup(
         backups: mut stored_backups,
         full_backups,
     } = load_backup_series(txn.table)?;
-    // Full backups are recorded only from feature level 3 on. If one exists, the cluster reached
-    // that level while this backup ran, and this backup is rejected. Otherwise the code below,
-    // which expires backups by count, could remove a full backup that incremental backups depend
-    // on.
+    // Full backups are tracked separately only from feature level 3 on. If one is recorded, the
+    // cluster reached that level while this backup ran. Reject this backup in that case. The code
+    // below expires backups by count, and could remove a full backup that incremental backups
+    // depend on.
     let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
         || stored_backups.highest_number() >= backup.number
@@ -206,9 +209,9 @@ pub(super) fn finish_backup_in_series(
             lost_disks: lost_disk_ids.clone(),
         });
     }
-    // The backup with the newest data must be last in `retained`. That is not always the last
-    // backup to finish: a full backup has older data than the incremental backups that were taken
-    // while it was being stored. Compare the backups by their applied Raft log indexes.
+    // The backup with the newest data must be last in `retained`, but it is not always the last to
+    // finish. A full backup has older data than the incremental backups that were taken while it
+    // was being stored. The backups are therefore compared by their applied Raft log indexes.
     let sum_of_log_indexes = |backup: &BackupInfo| {
         backup
             .applied_indexes
@@ -245,9 +248,9 @@ pub(super) fn finish_backup_in_series(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Returns how many of the oldest full backups are not needed to restore to the time `retention_start_ms`
-/// or later. The result is clamped so that at least `FULL_BACKUPS_RETAINED_MIN` and at most
-/// `FULL_BACKUPS_RETAINED_MAX` full backups remain.
+/// Returns how many of the oldest full backups have expired. A full backup expires when it is not
+/// needed for a restore to `retention_start_ms` or any later time. The result is clamped so that at
+/// least `FULL_BACKUPS_RETAINED_MIN` and at most `FULL_BACKUPS_RETAINED_MAX` full backups remain.
 fn count_expired_full_backups(full_backups: &[FullBackup], retention_start_ms: u64) -> usize {
     let expired_by_age_count = full_backups
         .iter()

@@ -1,5 +1,5 @@
-//! The state mark ([`StateMark`]): a random id that changes whenever the metadata is reset or
-//! restored, so that storage nodes can detect the reset or restore.
+//! The state mark ([`StateMark`]) is a random id that changes whenever the metadata is reset or
+//! restored. Storage nodes use it to detect these events.
 //!
 //! Invariant: the mark is replaced only by compare-and-swap. Of several concurrent requests, one
 //! wins, and all of them receive the winner's mark.

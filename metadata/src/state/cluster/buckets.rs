@@ -5,12 +5,12 @@
 //!
 //! 1. The cluster configuration group (group 0) closes the bucket to writes. It informs the other
 //!    metadata groups with a fence, which is a change that each of them commits in order.
-//! 2. The caller checks in every group whether the bucket is empty, and reports the result to group
-//!    0. An empty bucket is removed, and a non-empty one is reopened.
+//! 2. The client that is deleting the bucket checks in every group whether the bucket is empty, and
+//!    reports the result to group 0. An empty bucket is removed, and a non-empty one is reopened.
 //!
 //! Nothing is committed to a closed bucket, so the result of the check stays valid until the bucket
-//! is reopened. Each attempt to close a bucket has a number (its *round*), and a late result from
-//! an earlier round is rejected.
+//! is reopened. Deletion attempts are numbered, so that a late result from an earlier attempt can
+//! be rejected.
 
 use super::owners::{self, OwnerUsage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};
@@ -29,7 +29,7 @@ use tenfour_types::{BucketId, BucketName, MetaGroupId};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct BucketRow {
     pub(super) bucket: Bucket,
-    /// Number of the current or most recent attempt to close the bucket.
+    /// Number of the current or most recent attempt to delete the bucket.
     closing_round: u64,
 }
 
@@ -187,8 +187,8 @@ pub(super) fn transfer_ownership(
     Ok(())
 }
 
-/// Adds all buckets to the index that maps bucket ids to names. Buckets that were created below
-/// feature level `CONFIG_ENTRIES_LEVEL` are not in it yet.
+/// Calls `index_and_count_bucket` for every bucket. This is needed when the feature level is raised
+/// to `CONFIG_ENTRIES_LEVEL`, because buckets are not indexed or counted below that level.
 pub(super) fn add_all_to_id_index(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan_buckets(txn.table, |_| true)?
         .iter()

@@ -19,8 +19,8 @@ use tenfour_types::{BucketId, ConfigVersion};
 /// config version.
 const BATCH_TARGET_BYTES: usize = 1 << 20;
 
-/// Returns the whole config: buckets, users, and the assignment of key slots (hash partitions of
-/// the object keys) to metadata groups.
+/// Returns the whole config. It includes buckets, users, and the assignment of key slots to
+/// metadata groups. A key slot is a hash partition of the object keys.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     Ok(Arc::new(Config::default().apply_batch(read_page(
         table,
@@ -59,8 +59,8 @@ pub fn config_updates(
     read_changed_entries(table, base_version, BATCH_TARGET_BYTES)
 }
 
-/// Returns a batch that contains only the current config version and the assignment of key slots to
-/// metadata groups. Its `is_last` flag is set.
+/// Returns a batch that contains only the current config version and the key slot assignment. Its
+/// `is_last` flag is set.
 pub fn key_slots_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
         entries: vec![key_slots_entry(table)?],

@@ -1,5 +1,5 @@
-//! Writes the entries of the cluster configuration. Each bucket, user and IAM document has one
-//! entry, and so do each bucket's settings. An entry is stored as one row.
+//! Writes the entries of the cluster configuration. There is one entry for each bucket, user and
+//! IAM document, and one for each bucket's settings. An entry is stored as one row.
 //!
 //! From feature level [`CONFIG_ENTRIES_LEVEL`] on, the entries are counted, and a change log
 //! records the keys that each config version changes.

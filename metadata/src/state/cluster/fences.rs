@@ -10,9 +10,9 @@ use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
-/// Returns up to `max_fences` fences that `group_id` has not committed, in order. The leader of group 0
-/// commits each one to `group_id` as `IndexCommand::Fence`, and then reports the last one with
-/// `ClusterCommand::FenceDone`.
+/// Returns, in order, up to `max_fences` fences that `group_id` has not committed, each with its
+/// number. The leader of group 0 commits each fence to that group as `IndexCommand::Fence`. It then
+/// reports the last one with `ClusterCommand::FenceDone`.
 pub fn pending_fences(
     table: &dyn Table,
     group_id: MetaGroupId,

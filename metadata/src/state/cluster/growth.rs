@@ -24,8 +24,8 @@ use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState, replace_node};
 use tenfour_types::{DiskId, Epoch, NodeId};
 
-/// Admits the nodes in a single change of the map, making their disks eligible for slots. Also
-/// cancels the drain of any of these nodes.
+/// Admits the nodes in a single change of the map, which makes their disks eligible for slots. If
+/// one of the nodes is draining, its drain is cancelled.
 pub(super) fn admit_nodes(
     txn: &mut ClusterTxn<'_>,
     node_ids: &[NodeId],
@@ -92,8 +92,8 @@ pub(super) fn drain_node(
     publish_map(txn, &old_map, map)
 }
 
-/// Moves the slots of `old_node_id` to `new_node_id`, which must not have been admitted yet. This admits
-/// `new_node_id` and drains `old_node_id`.
+/// Admits `new_node_id`, drains `old_node_id`, and moves the old node's slots to the new one. The
+/// new node must not have been admitted before.
 pub(super) fn start_node_replacement(
     txn: &mut ClusterTxn<'_>,
     old_node_id: NodeId,
@@ -231,8 +231,8 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     Ok(ids)
 }
 
-/// Applies one batch of slot moves that the balancer planned against the map at `planned_epoch`. Rejected
-/// if the map has changed since.
+/// Applies one batch of slot moves, which the balancer planned on the map of `planned_epoch`.
+/// Rejected if the map has changed since.
 pub(super) fn move_slots(
     txn: &mut ClusterTxn<'_>,
     planned_epoch: Epoch,

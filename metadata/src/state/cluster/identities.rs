@@ -1,5 +1,5 @@
-//! Stores the identities: users and IAM documents, one row each. The identities revision is a
-//! counter that each change increments, so that a change prepared from stale data can be rejected.
+//! Stores the identities: users and IAM documents, one row each. Each change increments a counter,
+//! the *revision*, so that a change prepared from stale data can be rejected.
 
 use super::{ClusterTxn, settings};
 use crate::state::keys::{self, tag};
@@ -17,9 +17,9 @@ pub(super) fn load_revision(table: &dyn Table) -> Result<u64, TableError> {
 
 /// Increments the revision, unless it is still 0 because no `IdentityChange` has ever been applied.
 ///
-/// Call this when any other command has changed access keys. An `IdentityChange` that was prepared
-/// at the previous revision is then rejected, and its sender must validate it again against the new
-/// access keys.
+/// Call this when a command other than `IdentityChange` has changed access keys. An
+/// `IdentityChange` that was prepared at the previous revision is then rejected, and its sender
+/// must validate it again against the new access keys.
 pub(super) fn bump_revision_if_used(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match load_revision(txn.table)? {
         0 => Ok(()),

@@ -7,11 +7,13 @@
 //!
 //! A disk's slots move immediately if the disk is poisoned (failed), or if its node is marked out.
 //! A node that is only down keeps its slots. Slots move gradually when nodes are added or drained,
-//! or when weights or racks change (`metadata/src/state/cluster/growth.rs`). A moved slot counts as
-//! repaired only if the repair used a map that included the move.
+//! or when weights or racks change (`metadata/src/state/cluster/growth.rs`).
 //!
-//! At feature level 1, slots never move gradually: each change makes all its moves in a single
-//! epoch. Replicas of older releases behave that way, and all replicas must compute the same map.
+//! After a slot has moved, a repair writes its shards to the new disk. The slot counts as repaired
+//! only if that repair used a map that included the move.
+//!
+//! At feature level 1, slots never move gradually. Each change makes all its moves in a single
+//! epoch, because replicas of older releases do so, and all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -49,9 +51,9 @@ pub(super) fn replan_placement_groups(
     })
 }
 
-/// Records that a repair has confirmed that `disk_id` holds all shards of `slots`. The repair used the
-/// map at `repair_epoch`. Skips slots that moved after that epoch, or that are no longer assigned
-/// to `disk_id`.
+/// Marks `slots` as repaired: `disk_id` now holds all of their shards. `repair_epoch` is the epoch
+/// of the map that the repair used. Skips slots that moved after that epoch, or that are no longer
+/// assigned to `disk_id`.
 pub(super) fn mark_slots_repaired(
     txn: &mut ClusterTxn<'_>,
     disk_id: DiskId,
@@ -104,9 +106,9 @@ pub(super) fn create_placement_groups(
     publish_map(txn, &old_map, map)
 }
 
-/// Returns the number of node losses that stripes must survive. Returns the map's value, unless
-/// that is unset (0) and the feature level allows shortened stripes, in which case the default
-/// applies. A shortened stripe has fewer shards than the usual 10+4.
+/// Returns the number of node losses that stripes must survive. This is normally the map's value.
+/// If that is unset (0), the default applies, provided that the feature level allows shortened
+/// stripes. A shortened stripe has fewer shards than the usual 10+4.
 fn effective_node_tolerance(feature_level: Level, map: &ClusterMap) -> u8 {
     match map.target_node_tolerance {
         0 if feature_level >= SHORTENED_STRIPES_LEVEL => NODE_TOLERANCE_DEFAULT,

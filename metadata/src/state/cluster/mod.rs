@@ -1,5 +1,6 @@
 //! State machine of the cluster configuration group (group 0). It holds the cluster's identity, the
-//! cluster map, buckets, users and the gateways' leases.
+//! cluster map, buckets, users and the gateways' leases. A lease is a gateway's session with the
+//! metadata service.
 //!
 //! A change that affects the other metadata groups appends *fences*: consecutively numbered records
 //! that each of those groups commits in order. The server withholds the reply until every group has
@@ -101,8 +102,8 @@ pub fn apply_cluster_command(
     Ok(outcome)
 }
 
-/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the heartbeat
-/// data.
+/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the data from the
+/// storage nodes' heartbeats.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterOverview {
     /// `None` before bootstrap.
@@ -403,8 +404,8 @@ impl<'a> ClusterTxn<'a> {
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    /// Requests a scrub. No fence is needed, because nodes learn of the request from heartbeat
-    /// responses.
+    /// Requests a scrub of all disks. No fence is needed, because the storage nodes learn of the
+    /// request from heartbeat responses.
     fn request_scrub(&mut self) -> Result<ClusterReply, TableError> {
         let request_number = load_scrub_request_number(self.table)? + 1;
         rows::put(
@@ -528,8 +529,8 @@ impl ClusterIdentity {
     fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
         rows::get(table, Space::State, &keys::state(tag::CLUSTER_IDENTITY))
     }
-    /// Returns the initial round-robin assignment of key slots (hash partitions of the object keys)
-    /// to groups.
+    /// Returns the initial owner group of each key slot. A key slot is a hash partition of the
+    /// object keys. The slots are assigned round-robin.
     fn initial_key_slot_owners(&self) -> Vec<MetaGroupId> {
         (0..KEY_SLOTS)
             .map(|slot| MetaGroupId(slot % self.initial_object_group_count + 1))

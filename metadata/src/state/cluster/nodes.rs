@@ -12,8 +12,8 @@ use tenfour_types::{DiskId, NodeId};
 /// A node that is marked out stays out until an operator brings it back. A poisoned (failed) disk
 /// stays poisoned permanently, but the node's other disks are still registered.
 ///
-/// Once the cluster has placement groups, a new disk is held: it is assigned no shards until it is
-/// admitted. A disk that replaces a lost disk is an exception.
+/// Once the cluster has placement groups, a new disk starts as `DiskState::Held`. It is assigned no
+/// shards until it is admitted. A disk that replaces a lost disk does not wait for admission.
 pub(super) fn register_node(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,
@@ -64,8 +64,8 @@ pub(super) fn register_node(
     for (lost_disk_id, replacement_disk_id) in
         replaced::find_replacements(txn.table, &new_disk_ids)?
     {
-        // If the lost disk was draining or held (awaiting admission), its replacement inherits that
-        // state. Otherwise the replacement is admitted immediately.
+        // If the lost disk was draining or awaiting admission, its replacement inherits that state.
+        // Otherwise the replacement is admitted immediately.
         let replacement_state = match map.disks.get(&lost_disk_id).map(|disk| disk.state) {
             Some(state @ (DiskState::Draining | DiskState::Held)) => state,
             _ => DiskState::Up,

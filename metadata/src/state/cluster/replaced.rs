@@ -14,9 +14,8 @@ use tenfour_types::{DiskId, NodeId};
 /// The lowest automatically assigned disk id. Lower ids are reserved for operators to configure.
 pub(super) const FIRST_REPLACEMENT_DISK_ID: DiskId = DiskId(1_000_000);
 
-/// Returns the id for the replacement of a lost disk, allocating one if needed. If the disk has
-/// already been replaced, possibly several times, the returned id is for a disk that replaces the
-/// latest replacement.
+/// Returns the id for the replacement of a lost disk, allocating one if needed. If the disk was
+/// already replaced, follows the chain of replacements and returns an id to replace its last disk.
 pub(super) fn assign_replacement_id(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,
@@ -54,7 +53,8 @@ pub(super) fn assign_replacement_id(
     Ok(Ok(ClusterSuccess::Disk(next_id)))
 }
 
-/// Returns `(lost, replacement)` for each of `new_disk_ids` that replaces a lost disk.
+/// Returns the pair (lost disk id, replacement disk id) for each of `new_disk_ids` that replaces a
+/// lost disk.
 pub(super) fn find_replacements(
     table: &dyn Table,
     new_disk_ids: &[DiskId],

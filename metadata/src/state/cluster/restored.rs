@@ -1,13 +1,13 @@
 //! Prepares the cluster configuration group (group 0) after a restore from a backup or from the
 //! last surviving replica, so that no id is allocated twice.
 //!
-//! The cluster kept running after the restored state was saved. It created leases, epochs, config
-//! versions and disks that the restored state lacks. Their ids still appear in shard records on the
-//! data disks, and possibly in running processes. All counters therefore skip far past any value
-//! that may have been used, and all leases are ended.
+//! The cluster kept running after the restored state was saved. It created gateway leases, map
+//! epochs, config versions and disks that the restored state lacks. Their ids still appear in shard
+//! records on the data disks, and possibly in running processes. All counters therefore skip far
+//! past any value that may have been used, and all leases are ended.
 //!
-//! The other metadata groups need no special handling. Group 0 forwards these changes to them as
-//! fences (ordered changes), as it does in normal operation.
+//! The other metadata groups need no special handling. Group 0 forwards these changes to them in
+//! order, as it does in normal operation.
 
 use super::{
     ClusterTxn, backups, for_each_row, load_scrub_request_number, locations, map, parse_key_number,
@@ -25,8 +25,9 @@ use tenfour_types::{DiskId, Epoch, LeaseId, NodeId};
 /// buckets that can have been created since the backup.
 const ID_GAP: u64 = 1 << 32;
 /// Upper bound on the ids allocated per second. A restore raises every counter except the backup
-/// number to at least the Unix time multiplied by this rate. If the same state is restored twice,
-/// the second restore thus starts above all ids that were allocated after the first.
+/// number to at least the Unix time multiplied by this rate. This matters if the same state is
+/// restored twice. The second restore then starts above all ids that were allocated after the
+/// first.
 const IDS_PER_SECOND_MAX: u64 = 1 << 16;
 /// Amount by which lease ids skip ahead. Smaller than `ID_GAP`, because stripe ids store only 48
 /// bits of a lease id.

@@ -15,8 +15,8 @@ use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
 /// Maximum total size of all bucket, user and settings rows while the feature level is below 4. The
-/// whole config must then fit in one message. The leader normally enforces a lower limit, but its
-/// check misses commands in flight, so this limit is the backstop.
+/// whole config must then fit in one message. The leader enforces a lower limit before it proposes
+/// a command. That check misses commands in flight, so this limit is the backstop.
 const UNPAGED_CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load_settings(
@@ -41,7 +41,7 @@ pub(super) fn save_settings(
     txn.set_entry(ConfigKey::Settings(bucket_id), row)
 }
 
-/// Checks whether a bucket of `owner_access_key` may change from `old_settings` to `new_settings`.
+/// Checks whether a bucket's settings may change from `old_settings` to `new_settings`.
 /// `old_settings` is `None` for a new bucket.
 pub(super) fn check_settings_change(
     txn: &ClusterTxn<'_>,

@@ -1,7 +1,7 @@
 //! Distributes bucket quotas to the object metadata groups (1..n). Each of those groups stores its
-//! own share. The cluster configuration group (group 0) stores only a revision number, which each
-//! distribution increments. Group 0 uses it to reject a distribution that was computed from
-//! outdated shares.
+//! own share of a bucket's quota. The cluster configuration group (group 0) stores only a revision
+//! number, which each distribution increments. Group 0 uses the revision to reject a distribution
+//! that was computed from outdated shares.
 
 use super::{ClusterTxn, splitting};
 use crate::state::keys::{self, tag};

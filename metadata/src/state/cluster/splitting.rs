@@ -257,8 +257,8 @@ pub(super) fn divide_key_slots(
     )?;
     txn.set_entry(ConfigKey::KeySlots, Some(&assignment))?;
     locations::inherit_parent_location(txn, parent, child)?;
-    // Bumping the config version appends the first fence that the child commits. The new version
-    // also announces the split to all other processes.
+    // The version bump appends another fence, which will be the child's first. The new version also
+    // announces the split to all other processes.
     txn.bump_config_version()?;
     save_split_row(txn, &row)
 }

@@ -24,7 +24,7 @@ impl ClusterTxn<'_> {
 
     /// Rejects a user whose access key has an invalid length, or whose secret key and display name
     /// together are too large. An existing user that already violates these limits can still be
-    /// changed, so that it can be disabled, for example.
+    /// changed, for example to disable it.
     pub(super) fn check_user(
         &self,
         user: &User,

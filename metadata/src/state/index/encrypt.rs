@@ -1,12 +1,12 @@
-//! Switches a plaintext object version to an encrypted copy of its data.
+//! Switches a plaintext object version to an encrypted copy of its data. The S3 version id does not
+//! change.
 //!
 //! An object's manifest lists where its data is stored. The manifest's `version` field is an
 //! internal id, unrelated to the S3 version id, and readers use it to look up the data. Encryption
 //! gives the manifest a new `version`, so a reader that opened the plaintext is never directed to
-//! ciphertext. The old manifest is queued for garbage collection, as in an overwrite. The S3
-//! version id does not change.
+//! ciphertext. The old manifest is queued for garbage collection, as in an overwrite.
 //!
-//! Repacking differs in this respect: it moves an object's data but keeps the `version`.
+//! In contrast, repacking moves an object's data but keeps the manifest's `version`.
 
 use super::query::load_part_row;
 use super::versions::{self, FoundVersion};

@@ -1,8 +1,9 @@
 //! Outbox of event notifications. An event is written atomically with the change that causes it. A
 //! crash therefore cannot lose an event, and events are in commit order.
 //!
-//! A notification target is a destination for events. Each target has its own bounded backlog. If
-//! that fills up, new events for the target are dropped and counted. Other targets are unaffected.
+//! A notification target is a destination for events. Each target has its own bounded backlog. If a
+//! backlog fills up, new events for its target are dropped and counted. Other targets are
+//! unaffected.
 
 use super::ObjectGroupTxn;
 use crate::state::keys::{self, tag};
@@ -86,7 +87,7 @@ pub(super) fn enqueue_event(
 
 /// Removes a target's events with numbers below `end_event_number`. The gateway has delivered these
 /// events, except for those in `dropped_event_numbers`, which it gave up on. Removes at most
-/// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
+/// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next command.
 pub(super) fn remove_events(
     txn: &mut ObjectGroupTxn<'_>,
     notification_target: &str,
@@ -131,8 +132,8 @@ pub(super) fn remove_events(
         .pending_count
         .saturating_sub(removed_keys.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(end_event_number);
-    // Clear the error if the backlog is empty, since a slow gateway may report a failure for events
-    // that another gateway has already delivered.
+    // Clear the delivery error if the backlog is empty. A slow gateway may report a failure for
+    // events that another gateway has already delivered.
     let is_backlog_empty = backlog.pending_count == 0;
     backlog.error = delivery_error
         .chars()

@@ -1,9 +1,11 @@
 //! Applies fences and watermarks to a metadata group that stores objects. Neither ever moves the
 //! group's state backwards.
 //!
-//! A fence is a numbered change that the cluster configuration group (group 0) sends to every other
-//! group. A watermark is a gateway's report of which of its commands, stripe writes and reads have
-//! finished. Each gateway works under a lease, and each lease has one watermark.
+//! A *fence* is a numbered change that the cluster configuration group (group 0) sends to every
+//! other group.
+//!
+//! A *lease* is a gateway's session with the metadata service. Each lease has one *watermark*, with
+//! which the gateway reports which of its commands, stripe writes and reads have finished.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{ObjectGroupTxn, dates, load_lease_row, malformed, pins, reject, slots, split, usage};
@@ -15,11 +17,11 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
-/// Maximum number of recorded replies that one watermark command deletes. The next watermark
-/// command deletes the rest. Replies are recorded so that a retried command gets the same outcome.
+/// Maximum number of recorded replies that one watermark command deletes. Later watermark commands
+/// delete the rest. Replies are recorded so that a retried command gets the same outcome.
 const REPLIES_PRUNED_PER_COMMAND_MAX: usize = 8192;
-/// Number of ended leases whose recorded replies are kept. A stalled gateway whose lease ended
-/// before all of these can no longer learn the outcome of its commands.
+/// Number of most recently ended leases whose recorded replies are kept. A stalled gateway whose
+/// lease ended earlier can no longer learn the outcome of its commands.
 const RETAINED_ENDED_LEASES_MAX: usize = 64;
 /// Number of cluster map epochs whose slot moves are kept. A slot move assigns one shard position
 /// of a placement group to another disk. The moves are needed to accept commits whose shards were
@@ -196,7 +198,7 @@ pub(super) fn advance_watermark(
             .commands_below
             .max(new_watermark.commands_below),
         stripes_below: old_watermark.stripes_below.max(new_watermark.stripes_below),
-        // Cap the reported value, because no read can have used a log index beyond the current one.
+        // Cap the reported log index, because no read can have seen an entry after the current one.
         reads_below: old_watermark
             .reads_below
             .max(new_watermark.reads_below.min(txn.log_index)),
@@ -247,10 +249,11 @@ fn prune_replies(
     Ok(true)
 }
 
-/// Ends a lease. Commits under this lease are rejected from now on, and its holder's reads no
-/// longer delay the garbage collection of overwritten or deleted data. The lease's recorded replies
-/// are kept until `RETAINED_ENDED_LEASES_MAX` more leases have ended, so that retries of earlier
-/// commands still get their original outcome.
+/// Ends a lease. Commits under this lease are rejected from now on. The holder's reads no longer
+/// delay the garbage collection of overwritten or deleted data.
+///
+/// The lease's recorded replies are kept until `RETAINED_ENDED_LEASES_MAX` more leases have ended,
+/// so that retries of earlier commands still get their original outcome.
 fn end_lease(
     txn: &mut ObjectGroupTxn<'_>,
     fence_number: u64,

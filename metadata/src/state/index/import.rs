@@ -31,8 +31,8 @@ pub(super) fn add_tombstone(
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Removes the bucket's import progress and one batch of its tombstones. The reply's `existed` is
-/// set if any tombstones were removed.
+/// Removes the bucket's import progress and one batch of its tombstones. In the reply, `existed` is
+/// true if any tombstones were removed.
 pub(super) fn clear_import(
     table: &mut dyn TableMut,
     bucket_id: BucketId,

@@ -21,7 +21,7 @@ pub(super) enum VersionInsertion<'a> {
 #[allow(clippy::large_enum_variant)] // It lives on the stack for one command.
 pub(super) enum CheckedInsertion<'a> {
     Newest(&'a NewVersion, PriorVersions),
-    /// A version copied from another store, and the null version that it replaces, if any.
+    /// A version copied from another store, and the existing null version that it replaces, if any.
     Copied(&'a Attributes, Option<FoundVersion>),
 }
 
@@ -116,8 +116,9 @@ fn insert_in_id_order(
 ) -> Result<(), TableError> {
     match versions::find_version(txn.table, bucket_and_key, None)? {
         Some(newest_version) if newest_version.row.attributes.id > row.attributes.id => {
-            // If the command does not say when the copied version became noncurrent, assume the
-            // latest possible time, so that lifecycle rules do not expire the version early.
+            // If the command does not say when the copied version became noncurrent, use the newest
+            // version's modification time. That is the latest possible time, so lifecycle rules
+            // cannot expire the copied version early.
             if row.attributes.replaced_ms == 0 {
                 row.attributes.replaced_ms = newest_version.row.manifest.modified_ms;
             }

@@ -78,7 +78,8 @@ pub(super) fn list_objects(
 /// Otherwise it is the key just past the previous page's last entry.
 ///
 /// If `request.after` falls under a common prefix, all keys with that prefix are skipped. They
-/// would only produce that common prefix, which does not sort after `request.after`.
+/// would only produce that common prefix, and a page must contain only entries that sort after
+/// `request.after`.
 fn page_start_key(
     request: &ListRequest,
     delimiter: Option<&str>,

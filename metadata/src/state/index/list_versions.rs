@@ -21,9 +21,9 @@ use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 /// Size in bytes at which a page is truncated. A limit on the number of entries is not enough,
 /// because object tags can be long.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Number of rows to read ahead at first, when listing with a delimiter. It is small, because rows
-/// under a common prefix are discarded. After each batch, the readahead is multiplied by this same
-/// number. It is reset at each common prefix.
+/// Number of rows in a cursor's first batch, when listing with a delimiter. It is small, because
+/// rows under a common prefix are discarded. This constant is also the factor by which the batch
+/// size grows after each batch. The batch size is reset at each common prefix.
 const INITIAL_READAHEAD_ROWS: usize = 4;
 
 pub(super) fn list_versions_page(
@@ -209,8 +209,8 @@ struct MergingCursor<'a> {
     /// Used to compute `is_latest` for the key's remaining versions. `None` if the page does not
     /// start within a key's versions.
     resumed_key_and_newest_id: Option<(String, VersionId)>,
-    /// The key slots (hash partitions of the object keys) that this group owns. Used to skip rows
-    /// that a split has assigned to another group.
+    /// The key slots (hash partitions of the object keys) that this metadata group owns. Used to
+    /// skip rows that a split has assigned to another group.
     owned_key_slots: Option<KeySlotMap>,
 }
 

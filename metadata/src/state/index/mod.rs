@@ -1,27 +1,31 @@
-//! State machine of the object metadata groups: the Raft groups 1..n, which store object metadata.
-//! (Group 0 stores the cluster configuration.)
+//! State machine of the object metadata groups, which are the Raft groups 1..n. Group 0 stores the
+//! cluster configuration instead.
 //!
-//! Client commands come from gateways, each of which holds a lease. A command is run only if:
+//! Client commands come from gateways. Each gateway holds a *lease*, which is its session with the
+//! metadata service. A command is run only if:
 //!
 //! - its sender's lease has not ended;
 //! - no reply is recorded for its id yet;
 //! - it was authorized against the latest bucket and user configuration.
 //!
 //! The reply is recorded under the command's id, atomically with the command's changes. A retry
-//! therefore gets the same reply and changes nothing. Each sender periodically publishes a
-//! *watermark*: a sequence number below which all its commands have finished.
+//! therefore gets the same reply and changes nothing. Each gateway periodically publishes a
+//! *watermark*: a sequence number below which all its commands have finished. The replies below the
+//! watermark are deleted.
 //!
 //! **Which rejections are recorded.** A rejection is recorded if the same command could succeed
 //! later. Examples are a failed precondition, a missing upload, and a bucket that is closed for
 //! deletion but may be reopened. Without the record, a delayed duplicate of the command could
 //! succeed after the sender was told that it had failed.
 //!
-//! Permanent rejections are not recorded, since a duplicate is always rejected again. They are
-//! `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never revived),
-//! `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id. `KeyMoved`
-//! is not recorded either, because the same command is resent to the group that now owns the key.
+//! These rejections are not recorded:
 //!
-//! Internal commands need no recorded reply, because repeating them is harmless:
+//! - `StaleConfig`, `LeaseEnded`, `BelowWatermark` and `StaleEpoch`. They are permanent, so a
+//!   duplicate is always rejected again: config versions only increase, and an ended lease is never
+//!   revived. The sender retries such a command under a new id.
+//! - `KeyMoved`, because the same command is resent to the group that now owns the key.
+//!
+//! **Internal commands** need no recorded reply, because repeating them is harmless:
 //!
 //! - Fences (changes propagated from group 0), watermarks and lifecycle progress only move forward.
 //! - Repair updates a shard's recorded location by compare-and-swap.

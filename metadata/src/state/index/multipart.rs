@@ -1,8 +1,9 @@
 //! Multipart uploads. Parts are committed as they arrive, and CompleteMultipartUpload atomically
 //! turns an ordered list of parts into the object.
 //!
-//! After completion, the parts stay in their own table. The object's manifest references each part
-//! by its number and its `version`, which is the id of the command that stored the part.
+//! After completion, the parts stay in their own table. The object's manifest, which lists where
+//! its data is, references them. Each reference holds the part's number and its `version`, which is
+//! the id of the command that stored the part.
 //!
 //! A row for the completed upload is kept until the object has been deleted and its data freed. A
 //! client that retries the completion after a lost response therefore gets the original reply, even

@@ -145,8 +145,8 @@ impl CurrentObject {
             })
     }
 
-    /// Checks that an unversioned write or delete may destroy the current version. It may not if
-    /// that version has a non-null version id, or is protected by Object Lock.
+    /// Checks that an unversioned write or delete may destroy the current version. It is rejected
+    /// if that version has a non-null version id, or is protected by Object Lock.
     pub(super) fn check_replaceable(
         &self,
         txn: &ObjectGroupTxn<'_>,

@@ -1,9 +1,9 @@
 //! Reports the state of stripes, so that storage nodes can tell whether their shards are still
 //! needed.
 //!
-//! A stripe id consists of a metadata group, the lease of the gateway that wrote the stripe, and a
-//! per-lease `counter`. The gateway periodically publishes a *watermark*. It promises to commit no
-//! more stripes whose `counter` is below that watermark.
+//! A stripe id has three parts: a metadata group, a lease, and a per-lease `counter`. The lease
+//! identifies the session of the gateway that wrote the stripe. That gateway periodically publishes
+//! a *watermark*, and promises to commit no more stripes whose `counter` is below it.
 //!
 //! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
 //! row and can never be committed. That is the case if its lease has ended, or if its `counter` is

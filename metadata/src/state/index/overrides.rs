@@ -3,9 +3,9 @@
 //! override in the stripe's row records that disk. This module lists the stripes that have
 //! overrides, and clears an override once repair has moved the shard home.
 //!
-//! Invariant: a stripe has an index entry (`keys::overridden`) if and only if it has overrides, so
-//! these few stripes can be found without a full scan. As an exception, a stripe row written by an
-//! older release gets its entry only when the row next changes.
+//! Invariant: a stripe has an index entry (`keys::stripe_with_overrides`) if and only if it has
+//! overrides. These few stripes can therefore be found without a full scan. As an exception, a
+//! stripe row written by an older release gets its entry only when the row next changes.
 //!
 //! An override is cleared only under two conditions. First, it must still be the one that repair
 //! saw. Second, the shard's slot must not have been reassigned since the cluster map epoch that

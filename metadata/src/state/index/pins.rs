@@ -1,15 +1,15 @@
 //! Pins keep overwritten or deleted (*replaced*) object versions readable for open object handles.
 //!
-//! A replaced version waits in the release queue until it can be freed. Without a pin, it is freed
-//! once the *release floor* reaches the log index at which the version was replaced. The release
-//! floor is the log index up to which no reader needs replaced data.
+//! A replaced version waits in the release queue until it can be freed. The *release floor* is the
+//! log index up to which no reader needs replaced data. Without a pin, a version is freed once the
+//! floor reaches the log index at which it was replaced.
 //!
 //! The first pin sets the version's `replaced_at_index` to [`PINNED_LOG_INDEX`], so the release
 //! queue skips the version. When the last pin is removed, the version is queued again as if it had
 //! just been replaced.
 //!
-//! A pin's id is the id of the command that added it. The pin is removed when the lease of the
-//! gateway that sent this command ends.
+//! A pin's id is the id of the command that added it. The pin lasts at most as long as the lease
+//! (session) of the gateway that sent that command.
 
 use super::{ObjectGroupTxn, check_bucket_and_key, load_lease_row, slots};
 use crate::state::keys::{self, tag};
@@ -68,10 +68,11 @@ pub(super) fn any_pins_exist(table: &dyn Table) -> Result<bool, TableError> {
     has_row_with_prefix(table, &keys::state(tag::PIN))
 }
 
-/// Removes the pins whose lease has ended, and those whose object key now belongs to another
-/// metadata group after a split. Examines up to `row_budget` pins, beginning at the row key
-/// `start_key`, and deducts them from the budget. Returns the row key at which to continue, or
-/// `None` if all pins have been examined.
+/// Removes stale pins. A pin is stale if its lease has ended, or if a split has moved its object
+/// key to another metadata group.
+///
+/// Examines up to `row_budget` pins, beginning at the row key `start_key`, and deducts them from
+/// the budget. Returns the row key at which to continue, or `None` if all pins have been examined.
 pub(super) fn remove_stale_pins(
     txn: &mut ObjectGroupTxn<'_>,
     start_key: &[u8],
@@ -125,8 +126,8 @@ fn remove_pin(
     };
     let log_index = txn.log_index;
     set_replaced_at_index(txn, manifest_version, row, log_index)?;
-    // Write the queue row directly, because `queue_release` also frees queued items, and this
-    // function may be running as part of freeing one.
+    // Write the queue row directly. `queue_release` would also free queued items, and the caller
+    // may already be in the middle of freeing one.
     let queue_row = ReleaseQueueRow {
         item: ReleaseItem::Version(manifest_version),
         freed_count: 0,

@@ -2,8 +2,8 @@
 //! limit, which also bounds its size in bytes.
 //!
 //! An object's manifest lists the extents that hold its data. An extent is a byte range of one
-//! stripe. Queries return each extent as a *segment*, which adds its offset in the object and the
-//! stripe's row.
+//! stripe. Queries return *segments*. A segment is an extent together with its offset in the object
+//! and its stripe's row.
 
 use super::{
     dates, events, import, lifecycle, list, list_versions, outcome, overrides, release, repack,
@@ -313,7 +313,8 @@ fn query_objects(
     Ok(views)
 }
 
-/// Like `query_object`, for a single part.
+/// Returns the current version with the segments of one part. `part_number` counts the object's
+/// parts from 1, regardless of the numbers under which they were uploaded.
 fn query_object_part(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
@@ -491,7 +492,8 @@ fn segments_in_range(
     collect_segments(table, manifest, range, &mut None)
 }
 
-/// Like `segments_in_range`. `cached_stripe_row` caches the most recently read stripe row between calls.
+/// Like `segments_in_range`, but keeps the most recently read stripe row in `cached_stripe_row`,
+/// for reuse by the next call.
 fn collect_segments(
     table: &dyn Table,
     manifest: &Manifest,

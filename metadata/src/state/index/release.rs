@@ -1,12 +1,14 @@
 //! Deferred release of overwritten and deleted (*replaced*) data. Data that was replaced at some
 //! log index stays readable until all gateways have finished the reads that they started before
 //! that index. Until then it waits as an *item* in the release queue. Its part rows and its space
-//! in stripes are then freed. Each gateway holds a lease, and reports the progress of its reads in
-//! *watermark* commands.
+//! in stripes are then freed.
+//!
+//! Each gateway holds a *lease*, which is its session with the metadata service. It reports the
+//! progress of its reads in *watermark* commands.
 //!
 //! Each command frees a bounded number of rows, and later commands continue the work. A command
-//! that queues an item also frees a few rows of older items. That number is slightly larger than a
-//! typical item, so the queue cannot grow without bound between watermark commands.
+//! that queues an item also frees a few rows of older items. It may free slightly more rows than a
+//! typical item has, so the queue cannot grow without bound between watermark commands.
 
 use super::{ObjectGroupTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -15,8 +17,8 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
-/// Maximum number of rows freed by each watermark command, and by each fence (a change propagated
-/// from the cluster configuration group). The limit may be exceeded, because a part of a multipart
+/// Maximum number of rows freed by each watermark command or fence. A fence is a change propagated
+/// from the cluster configuration group. The limit may be exceeded, because a part of a multipart
 /// upload is always freed as a whole.
 const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
@@ -290,8 +292,9 @@ fn free_lease_and_replies(
     Ok(resume_position)
 }
 
-/// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `Some(0)` if more rows
-/// may remain, and `None` otherwise.
+/// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `None` if none remain.
+/// Otherwise returns the resume position, which is always 0, because the removed rows are gone from
+/// the next scan.
 fn free_rows_with_prefix(
     txn: &mut ObjectGroupTxn<'_>,
     space: Space,

@@ -43,7 +43,7 @@ pub(super) fn find_candidates(
         }
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
         // Some rows only point to a key's null version, and hold no version themselves.
-        // `parse_version` below skips them.
+        // `keys::parse_version` returns `None` for them.
         let is_owned = owned_key_slots
             .as_ref()
             .is_none_or(|key_slot_map| key_slot_map.owns_object_row(row_key));
@@ -92,10 +92,11 @@ pub(super) fn find_candidates(
 /// Whether the object spans too many shards, or uses too much disk space. The stripe's disk space
 /// is divided among its live objects, in proportion to their sizes.
 ///
-/// A stripe may have fewer than the full 10+4 shards (a shortened stripe). Both figures are still
-/// computed as if it had 10+4, for two reasons. First, an object that is alone in a shortened
-/// stripe wastes less space, but is still worth repacking. Second, repacking cannot reduce the
-/// higher parity overhead of a small cluster's stripes.
+/// A shortened stripe has fewer than the full 10+4 shards. The shard span and the disk space are
+/// still computed as if it had 10+4, for two reasons:
+///
+/// - An object that is alone in a shortened stripe wastes less space, but is still worth repacking.
+/// - Repacking cannot reduce the higher parity overhead of a small cluster's stripes.
 fn is_poorly_packed(
     Extent { offset, bytes, .. }: &Extent,
     stripe_row: &StripeRow,

@@ -125,8 +125,8 @@ fn change_task(
                 ReplicationStatus::Completed
             } else {
                 // The task changed after the worker read it, so the worker sent outdated attributes
-                // to the destination. Those may have overwritten newer attributes sent by another
-                // worker, so queue the version again.
+                // to the destination. They may have overwritten newer attributes that another
+                // worker sent. Queue the version again to correct that.
                 enqueue_version(txn, bucket_and_key, &mut row, *now_ms)?;
                 ReplicationStatus::Pending
             }
@@ -163,8 +163,8 @@ fn change_task(
 /// Queues the next batch of the bucket's existing versions. This includes versions that were
 /// already replicated, since the destination may have lost them.
 ///
-/// The scan follows the order of a version listing. A version's position in that order does not
-/// change if it becomes current or noncurrent during the scan.
+/// The scan follows the order of a version listing. That order stays the same if a version becomes
+/// current or noncurrent during the scan, so no version is missed.
 fn enqueue_existing_versions_batch(
     txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
@@ -251,8 +251,8 @@ fn cancel_task(
     else {
         return Ok(());
     };
-    // If the destination already has a copy, mark the version as completed. Otherwise it could be
-    // sent again under a later replication configuration, which would create a duplicate.
+    // If the destination already has a copy, mark the version as completed. Otherwise a later
+    // replication configuration could send the version again, and create a duplicate.
     if queue::load_destination_version_id(txn.table, task_id)?.is_some() {
         ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
     } else {

@@ -30,8 +30,8 @@ pub(super) fn on_attributes_changed(
     row: &mut VersionRow,
 ) -> Result<(), TableError> {
     // A version that was received by replication is queued only if this bucket also replicates to a
-    // destination, as it may after a failover. A nonzero `scan_id` identifies such a bucket,
-    // because every replication configuration starts a scan of the existing versions.
+    // destination, for example after a failover. Such a bucket has a nonzero `scan_id`, because
+    // every replication configuration starts a scan of the existing versions.
     let needs_replication = is_replication_source(&row.manifest)
         || (is_replica(&row.manifest)
             && queue::load_backlog(txn.table, bucket_and_key.0)?.scan_id != 0);
@@ -42,9 +42,9 @@ pub(super) fn on_attributes_changed(
     enqueue_version(txn, bucket_and_key, row, now_ms)
 }
 
-/// Approximates the time of the current change. Returns the later of the version's modification
-/// time and the cluster time, which is the clock stored in the Raft state. The cluster time lags by
-/// up to half a minute, so for a new version the result is its modification time.
+/// Approximates the time of the current change, as the later of the version's modification time and
+/// the cluster time. The cluster time is a clock stored in the Raft state. It lags by up to half a
+/// minute, so for a new version the result is its modification time.
 fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(load_cluster_time_ms(txn.table)?.max(row.manifest.modified_ms))
 }
@@ -85,8 +85,8 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
 }
 
 /// Queues a version as pending, with the current log index as the task's revision. If the version
-/// already has a task, the new task inherits that task's queueing time and any worker's claim on it
-/// (`attempt`).
+/// already has a task, the new task inherits its `pending_since_ms`. It also inherits its
+/// `attempt`, which is a worker's claim on the task.
 ///
 /// Updates the replication status in `row`. The caller must write `row` to the table.
 pub(super) fn enqueue_version(

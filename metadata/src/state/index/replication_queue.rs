@@ -1,4 +1,5 @@
-//! The rows of the bucket replication queue:
+//! Stores the queue for bucket replication, which copies object versions to another S3 store (the
+//! destination). The queue has these rows:
 //!
 //! - one task per queued object version;
 //! - an index of the pending tasks by age;
@@ -349,13 +350,13 @@ pub(super) fn list_tasks(
     Ok(TaskPage { tasks, next_cursor })
 }
 
-/// Returns a page of pending tasks, each with its pagination cursor, which is a row key of the age
-/// index.
+/// Returns a page of pending tasks. Each comes with its pagination cursor, which is a row key of
+/// the age index.
 ///
 /// An object's versions must be sent oldest first, because a destination that assigns its own
-/// version ids orders them by arrival. An entry of the age index is therefore used only to select
-/// an object key. The page then gets that key's oldest pending version that it does not contain
-/// yet.
+/// version ids orders them by arrival. An entry of the age index therefore selects only an object
+/// key, not a version. For that key, this function adds the oldest pending version that is not in
+/// the page yet.
 fn list_pending_tasks(
     table: &dyn Table,
     bucket: BucketId,

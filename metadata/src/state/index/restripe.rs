@@ -1,5 +1,6 @@
-//! Restriping: points an object version, or one of its parts, at a copy of its data. The copy is in
-//! stripes with fewer data shards. Clients see no change.
+//! Restriping: points an object version, or one of its parts, at a new copy of its data. The copy
+//! is stored in stripes with fewer data shards, which survive more node losses in a small cluster.
+//! Clients see no change.
 
 use super::query::load_part_row;
 use super::release::queue_release;
@@ -22,8 +23,9 @@ pub(super) fn switch_to_restriped_copy(
     restriped_copy: &RestripedCopy,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
-    // `manifest.version` is the id of the command that stored the data. If it is unchanged, so are
-    // the data and its encryption key, even if the data has since moved to other stripes.
+    // `manifest.version` is the id of the command that stored the data. If that id is unchanged,
+    // the data and its encryption key are unchanged too, even if the data has since moved to other
+    // stripes.
     let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == restriped_copy.source_manifest_version && !row.attributes.is_marker
     };

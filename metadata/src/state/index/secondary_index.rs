@@ -1,12 +1,14 @@
 //! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full
-//! scan. An index entry pairs a *selector* (the search key, such as a placement group) with a
-//! stripe id.
+//! scan. An index entry pairs a stripe id with a *selector*. A selector is a search key, such as a
+//! placement group.
 //!
-//! Invariant: once
-//! [`BuildStripeIndex`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex) has
-//! covered the whole table, the index matches the rows exactly. From the first `BuildStripeIndex`
-//! command on, every row change also updates the index. The index does not exist before that
-//! command, because a replica that runs an older release would not maintain it.
+//! The index is built in batches, by
+//! [`BuildStripeIndex`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex)
+//! commands. From the first such command on, every row change also updates the index. The index
+//! does not exist before that command, because a replica that runs an older release would not
+//! maintain it.
+//!
+//! Invariant: once the commands have covered the whole table, the index matches the rows exactly.
 
 use super::ObjectGroupTxn;
 use crate::state::keys::{self, tag};
@@ -17,13 +19,15 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
-/// Minimum number of entries that the first pass of `scan_index_page` may read per selector. With
-/// many selectors, a few entries from each are enough to fill a page.
+/// Lower bound on the per-selector entry limit in the first pass of `scan_index_page`. It is small,
+/// because with many selectors a few entries from each are enough to fill a page.
 const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
-/// Returns the selectors under which a stripe row is indexed. One is its placement group. Each
-/// override, which records a shard that is not on its assigned disk, adds two more. They are the
-/// shard's position (slot) in the placement group, and the disk that holds the shard.
+/// Returns the selectors under which a stripe row is indexed. One is the stripe's placement group.
+/// Each override (a shard that is not on its assigned disk) adds two more:
+///
+/// - the shard's position (slot) in the placement group;
+/// - the disk that holds the shard.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let override_selectors = overrides.flat_map(|shard_override| {
@@ -55,8 +59,8 @@ pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
     Ok(backfill_progress(table)? == Some(None))
 }
 
-/// Maintains the `keys::overridden` entry, which flags a stripe that has overrides. Writes the
-/// entry if `new_row` has overrides, and removes it if only `old_row` had any.
+/// Maintains the `keys::stripe_with_overrides` entry, which flags a stripe that has overrides.
+/// Writes the entry if `new_row` has overrides, and removes it if only `old_row` had any.
 fn update_overridden_flag(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
@@ -146,7 +150,8 @@ pub(super) fn backfill_next_batch(
     Ok(Ok(IndexSuccess::Done))
 }
 
-/// Returns the rows that match the selectors, or `None` while the index is incomplete.
+/// Returns a page of the stripe rows that match any of the selectors, or `None` while the index is
+/// incomplete.
 pub(super) fn rows_matching(
     table: &dyn Table,
     selectors: &[StripeSelector],

@@ -85,8 +85,8 @@ pub(super) fn last_split_version(table: &dyn Table) -> Result<ConfigVersion, Tab
     Ok(rows::get(table, Space::State, &keys::state(tag::LAST_SPLIT_VERSION))?.unwrap_or_default())
 }
 
-/// Whether this group may hold rows of stripes created in `origin_group_id`, which is the case if
-/// the origin is this group or one of its ancestors.
+/// Whether this group may hold rows of stripes that were created in `origin_group_id`. It may if
+/// the origin is this group, or a group from which it was split.
 pub(super) fn may_hold_stripes_of(
     table: &dyn Table,
     own_group_id: MetaGroupId,

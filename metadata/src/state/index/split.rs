@@ -24,8 +24,8 @@ use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX}
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
-/// Trimming frees an object's extents immediately if there are at most this many. Larger objects
-/// are queued and freed gradually, like overwritten or deleted versions.
+/// Trimming frees an object's extents (its byte ranges in stripes) immediately if there are at most
+/// this many. Larger objects are queued and freed gradually, like overwritten or deleted versions.
 const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
 /// Progress of removing the rows whose keys belong to another group.

@@ -1,23 +1,23 @@
-//! The stripe table. A row is created by the first commit that references the stripe, and removed
-//! with the last reference. A reference is an extent: a byte range of the stripe that holds object
-//! data.
+//! The stripe table. Objects reference stripes through extents. An extent is a byte range of a
+//! stripe that holds object data. A stripe's row is created by the first commit that references the
+//! stripe, and is removed with the last reference.
 //!
 //! Invariant: a row's `live_bytes` is the total length of all extents that reference it. These
 //! extents belong to objects, to parts, and to overwritten or deleted versions that are not yet
-//! freed. No row has zero live bytes. (The `live_bytes` value that a gateway sends in its command
-//! is ignored.)
+//! freed. No row has zero live bytes. The `live_bytes` value in a gateway's command is ignored.
 //!
-//! **Late commits.** A gateway may have written a commit's shards under a cluster map that is older
-//! than the one this metadata group has applied. Since then, a slot (shard position) of the
-//! stripe's placement group may have moved to another disk. Repair of that slot may even have
-//! finished, without copying the new shard. The stripe's row therefore gets an *override*, which
-//! records the disk that the shard was written to.
+//! **Late commits.** A gateway may write shards under a cluster map that is out of date by the time
+//! it commits them. Meanwhile, a slot (shard position) of the stripe's placement group may have
+//! moved to another disk. Repair may even have finished that move without copying the new shard.
+//! The stripe's row therefore gets a *placement override*, which records the disk that the shard
+//! was written to.
 //!
-//! The cluster configuration group sends each map epoch's slot moves to this group. This group
-//! keeps the moves of the last `RETAINED_MOVE_EPOCHS_MAX` epochs that had any, and rejects commits
-//! whose map is older than those epochs. It also rejects a commit with a shard on a disk that has
-//! since been emptied and closed to new shards, because that disk may leave the cluster at any
-//! moment.
+//! Group 0, which holds the cluster configuration, sends the slot moves of each map epoch to this
+//! metadata group. Only the last `RETAINED_MOVE_EPOCHS_MAX` epochs with moves are kept. A commit is
+//! rejected if its map is older than those epochs.
+//!
+//! A commit is also rejected if one of its shards is on a disk that has since been emptied and
+//! closed to new shards. Such a disk may leave the cluster at any moment.
 
 use super::{ObjectGroupTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;
@@ -117,7 +117,8 @@ pub(super) fn validate_stripes(
     Ok(Ok(ValidatedStripes(validated_rows)))
 }
 
-/// Validates one stripe, and returns the row to store.
+/// Validates one stripe, and returns the row to store. `referenced_bytes` is the total length of
+/// the command's extents in this stripe.
 fn validate_stripe(
     txn: &ObjectGroupTxn<'_>,
     lease_row: &LeaseRow,
@@ -212,8 +213,8 @@ pub(super) fn slots_moved_since(
     let mut moved_slots: BTreeMap<ShardIndex, (DiskId, DiskId)> = BTreeMap::new();
     let mut scan_epoch = Epoch(epoch.0 + 1);
     while scan_epoch <= head.last_move_epoch {
-        // Seek once per epoch. The seek finds either the placement group's moves in that epoch, or
-        // the next epoch that has moves.
+        // Seek once per epoch. The seek lands on the placement group's moves in `scan_epoch`, if
+        // there are any. The first key past those moves tells which epoch to scan next.
         let mut next_epoch = None;
         table.scan(
             Space::State,
@@ -248,7 +249,8 @@ pub(super) fn slots_moved_since(
         .collect())
 }
 
-/// Subtracts an extent from its stripe's live bytes, and removes the row when they reach zero.
+/// Subtracts an extent's length from its stripe's live bytes, and removes the row when they reach
+/// zero.
 ///
 /// A missing stripe row is ignored, because it is only an accounting mismatch. Returning an error
 /// would permanently stop every replica at the same log entry.

@@ -6,10 +6,9 @@
 //! deleted. Tombstones are stored in the objects table, so they move with their keys when a
 //! metadata group is split.
 //!
-//! A client's command never creates a tombstone; it only updates an existing one. Buckets without
-//! an import therefore get no tombstone rows. During an import, the gateway first adds a deferred
-//! tombstone, which has no effect, and then sends the command. If the command succeeds, it updates
-//! the tombstone in the same commit.
+//! A client's command never creates a tombstone, so buckets without an import have none. During an
+//! import, the gateway first adds a placeholder, called a deferred tombstone. It then sends the
+//! client's command. If that command succeeds, the same commit updates the tombstone.
 
 use crate::state::{keys, rows};
 use crate::table::{Space, Table, TableError, TableMut};
@@ -21,14 +20,14 @@ use tenfour_types::{BucketId, ObjectKey, Versioning};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum ImportTombstone {
-    /// A placeholder with no effect. A later successful change of the key turns it into one of the
-    /// other kinds.
+    /// A placeholder with no effect. It becomes one of the other variants when a client
+    /// successfully changes the key.
     Deferred,
     /// A client has deleted the key or one of its versions. The source store's versions of the key
     /// are ignored.
     Active,
-    /// A client has changed tags or Object Lock settings. For versions that are already imported,
-    /// the source store's tags and Object Lock settings are ignored.
+    /// A client has changed the tags or Object Lock settings of an imported version. The source
+    /// store's tags and Object Lock settings are no longer applied to the key's imported versions.
     AttributesChanged,
 }
 
@@ -67,9 +66,9 @@ pub(super) fn has_client_changes(
     Ok(get(table, bucket_and_key)?.is_some_and(|tombstone| tombstone != ImportTombstone::Deferred))
 }
 
-/// Updates the key's tombstone if `command` has deleted a version permanently. Also updates it if
-/// `command` has changed the tags or Object Lock settings of an imported version. Does nothing if
-/// the key has no tombstone, or if its tombstone is already active.
+/// Updates the key's tombstone if `command` has permanently deleted a version, or has changed the
+/// tags or Object Lock settings of an imported version. Does nothing if the key has no tombstone,
+/// or if its tombstone is already active.
 pub(super) fn update_after_command(
     table: &mut dyn TableMut,
     command: &IndexCommand,

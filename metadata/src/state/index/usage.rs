@@ -1,11 +1,11 @@
 //! Tracks each bucket's usage (objects and bytes) in this metadata group. Also stores the group's
 //! quota share, which is the part of the bucket's quota that this group may use.
 //!
-//! Usage is updated with every change. Rows that existed before counting started are added by a
-//! scan (the backfill). Each
-//! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) command scans one
-//! batch in key order: first versions, then unfinished uploads. Nothing is counted before the first
-//! such command, because a replica that runs an older release would not maintain the sums.
+//! Usage is updated with every change. A scan, called the backfill, adds the rows that existed
+//! before counting started. It visits object versions first and unfinished uploads second, in key
+//! order. Each [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage)
+//! command scans one batch. Nothing is counted before the first such command, because a replica
+//! that runs an older release would not keep the usage up to date.
 //!
 //! Invariant: a bucket's usage is the sum over the rows that the backfill has covered. A change to
 //! a covered row updates the sum immediately. Any other row is counted when the backfill reaches
@@ -378,8 +378,8 @@ fn sum_version_usage(
     ))
 }
 
-/// Sums the usage of the next batch of uploads. Each upload and each part counts as one row. An
-/// upload is always counted with all its parts, even if that exceeds `max_rows`.
+/// Sums the usage of the next batch of uploads. Each upload and each part counts as one row toward
+/// `max_rows`. An upload is always counted with all its parts, even if that exceeds `max_rows`.
 fn sum_upload_usage(
     table: &dyn Table,
     start_key: &[u8],

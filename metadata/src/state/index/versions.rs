@@ -109,7 +109,8 @@ fn newest_noncurrent_id(
 /// The existing versions of an object key that a new version will replace or make noncurrent.
 pub(super) struct PriorVersions {
     newest_version: Option<FoundVersion>,
-    /// The key's null version. Set only if the new version will replace it, and it is not `newest`.
+    /// The key's null version. Set only if the new version will replace it, and it is not
+    /// `newest_version`.
     null_version: Option<FoundVersion>,
     replaced_usage: Usage,
 }
@@ -525,8 +526,8 @@ fn check_delete_conditions(
     let tags_match = |tags: &Vec<_>| {
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
-    // Only lifecycle rules set the conditions `is_noncurrent` and `is_only_version`. As in S3,
-    // lifecycle rules do not delete a version until it has been replicated.
+    // As in S3, lifecycle rules do not delete a version until it has been replicated. A lifecycle
+    // deletion is recognized by `is_noncurrent` or `is_only_version`, which no other caller sets.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
         && found_version.is_some_and(|found_version| {
             replication_hooks::is_awaiting_replication(&found_version.row.manifest)
@@ -707,8 +708,8 @@ fn remove_noncurrent(
 
 /// Adds a removed version to the release queue, which frees its data once no reader needs it.
 ///
-/// Call this at most once per command, because a second call would use the same row key in the
-/// queue. No command removes more than one version.
+/// Call this at most once per command, because a second call would overwrite the first call's queue
+/// entry. No command removes more than one version.
 pub(super) fn queue_version_release(
     txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,

@@ -1,6 +1,7 @@
-//! Scenario tests for the state machine of the metadata groups that store objects (all but group
-//! 0). Each test covers one rule.
+//! Scenario tests for the state machine of the metadata groups that store objects. Each test covers
+//! one rule.
 //!
+//! - Group 0 is the one metadata group that stores the cluster configuration instead.
 //! - A *lease* is a gateway's session. A command id consists of a lease id and a sequence number.
 //! - A *watermark* is a gateway's report that its commands and stripes below given numbers have
 //!   finished.

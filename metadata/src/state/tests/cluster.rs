@@ -470,7 +470,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             config.version
         );
     }
-    // The key slot assignment gives each key to exactly one group.
+    // Each object key belongs to exactly one metadata group, so only one group accepts the PUT.
     let key_in_group_1 = (0..)
         .map(|index| format!("k{index}"))
         .find(|name| {
@@ -573,8 +573,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     let initial_map = cluster_map(&group_0.table).unwrap();
     assert_eq!(initial_map.healthy_group_count(), 64);
 
-    // A slot assigns one shard position of a placement group to a disk. Marking a node down changes
-    // no slots. Neither does registering the node again, which brings it back up.
+    // A slot assigns one shard position of a placement group to a disk. No slot moves when a node
+    // is marked down, or when it registers again and thereby comes back up.
     let set_state_command = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
@@ -601,8 +601,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     );
 
     // Node 15 registers, but an operator has not yet admitted it to the cluster. Then disk 2 is
-    // marked as failed (`Poisoned`). All its slots move to other disks, and fences report those
-    // moves to the other metadata groups.
+    // poisoned (marked as failed). All its slots move to other disks, and fences report those moves
+    // to the other metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.deliver_pending_fences(GROUP, &mut replica);
     group_0.register_node(15, &[15]).unwrap();
@@ -632,8 +632,8 @@ fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
         move_count >= 64,
         "expected at least 64 slot moves in the fences, found {move_count}"
     );
-    // A failed disk is never used again. If its node still lists it when registering, the node
-    // rejoins with only its other disks. The new disk 16 awaits admission (`Held`).
+    // A poisoned disk is never used again. If its node still lists it when registering, the node
+    // rejoins with only its other disks. The new disk 16 gets no slots until an operator admits it.
     group_0.run(set_state_command(2, NodeState::Down)).unwrap();
     group_0.register_node(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();

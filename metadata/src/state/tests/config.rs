@@ -1,5 +1,5 @@
-//! Tests of the size limits on bucket settings, and of fetching the cluster configuration, either
-//! page by page or as incremental updates.
+//! Tests of the size limits on bucket settings. Also tests fetching the cluster configuration, page
+//! by page or as incremental updates.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -211,8 +211,9 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE_REPLY
     );
 
-    // A root user inherits the removed user's buckets, and has a higher settings limit. A new user
-    // with the removed user's access key starts with nothing counted against the limit.
+    // When a user is removed, a root user inherits the buckets. Root users have a higher settings
+    // limit. A new user with the removed user's access key starts with nothing counted against the
+    // limit.
     group_0
         .run(ClusterCommand::RemoveUser {
             access_key: "team".into(),
@@ -440,8 +441,9 @@ fn incremental_updates_reproduce_current_config() {
             updated_config,
             cluster_config_from_base(&group_0.table, &initial_config).unwrap()
         );
-        // Both configurations share the same in-memory indexes for looking up buckets. Query the
-        // two alternately, so that the indexes must switch to the newer version and back.
+        // The updated and the initial configuration share the in-memory indexes that are used to
+        // look up buckets. Query the two alternately, so that the indexes must switch to the newer
+        // version and back.
         for config in [
             &updated_config,
             &std::sync::Arc::new(Config::clone(&initial_config)),

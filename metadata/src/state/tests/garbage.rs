@@ -1,5 +1,5 @@
-//! Tests of garbage collection. Nodes ask the metadata for the state of each stripe, and delete the
-//! shards of stripes that are reported as garbage.
+//! Tests of garbage collection. Storage nodes ask the metadata service for the state of each
+//! stripe, and delete the shards of stripes that are reported as garbage.
 //!
 //! Also tests the `StateMark`, a random id by which nodes detect that the metadata was restored or
 //! recreated.
@@ -53,9 +53,9 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         [referenced_state.clone(), StripeState::Undecided]
     );
 
-    // The gateway that holds lease 1 publishes a watermark, which promises that it will commit no
-    // more stripes with a counter below 4000. Any such stripe that is not yet committed is then
-    // garbage.
+    // The gateway that holds lease 1 (its session) publishes a watermark. The watermark promises
+    // that the gateway will commit no more stripes with a counter below 4000. Any such stripe that
+    // is not yet committed is then garbage.
     replica.publish_watermark(1, 4, 0).unwrap();
     let stripe_ids = [
         stripe_id(1, 3000),

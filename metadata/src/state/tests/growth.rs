@@ -340,9 +340,9 @@ fn unrepaired_slots_return_to_readmitted_node() {
     assert_eq!(rebalance_and_count_moves(&mut group_0), 0);
 }
 
-/// A commit may be based on an old cluster map, in which a drained node still had slots. After
-/// `CloseNodeToWrites`, a commit that places a shard on that node must be rejected, because the
-/// node may be removed at any time.
+/// A commit may be based on an old cluster map, in which a node that is now empty still had slots.
+/// After `CloseNodeToWrites`, a commit that places a shard on that node must be rejected, because
+/// the node may be removed at any time.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = cluster_with_fourteen_nodes();

@@ -1,5 +1,8 @@
 //! Tests of object versions imported from another S3 store. Imported versions keep their original
-//! version ids. Also tests import tombstones, which stop an import from bringing back deleted keys.
+//! version ids.
+//!
+//! Also tests import tombstones, which stop an import from bringing back deleted keys. A *deferred*
+//! tombstone has no effect until a client changes its key.
 
 use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
 use crate::state::is_usage_consistent;
@@ -108,7 +111,8 @@ impl SingleKeyFixture {
         }
     }
 
-    /// Lists one version at a time, using the client-visible version ids as pagination markers.
+    /// Lists the key's version ids, one per page. Each page starts after the previous id, in the
+    /// text form that an S3 client would send.
     fn list_version_ids(&self) -> Vec<VersionId> {
         let mut version_ids: Vec<VersionId> = Vec::new();
         loop {

@@ -29,8 +29,8 @@ fn query_list_page(table: &dyn Table, request: &ListRequest) -> ListPage {
     page
 }
 
-/// Computes a listing page from all keys, as S3 defines it. Returns its entries, and whether more
-/// follow.
+/// Computes the listing page that S3 prescribes, by brute force over all keys. Returns the page's
+/// entries, and whether more follow.
 fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
     let to_listing_entry = |key: &String| {
         let key_after_prefix = key.strip_prefix(&request.prefix)?;

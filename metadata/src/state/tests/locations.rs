@@ -1,6 +1,9 @@
 //! Tests of metadata group locations. A group's location is the set of metadata servers (replicas)
-//! that host it. The tests check that only one group moves at a time, that no group moves during a
-//! split, and that outdated location reports are ignored.
+//! that host it. A *move* replaces one of those replicas. Group 0, which holds the cluster
+//! configuration, learns each location from reports.
+//!
+//! The tests check that only one group moves at a time, that no group moves during a split, and
+//! that outdated reports are ignored.
 
 use super::cluster::GroupZero;
 use super::*;

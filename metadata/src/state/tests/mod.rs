@@ -4,7 +4,8 @@
 //! - A *lease* is a gateway's session. A command id consists of a lease id and a sequence number.
 //! - A *watermark* is a gateway's report of which of its commands, stripes and reads have finished.
 //! - A *fence* is a numbered configuration change that is applied to every metadata group.
-//! - A *segment* is the part of an object that is stored in one stripe.
+//! - An *extent* is a byte range of a stripe that holds object data.
+//! - A *segment* is an extent together with its offset in the object.
 
 mod backups;
 mod cases;
@@ -99,7 +100,7 @@ pub(super) fn stripe_with_extent(
     )
 }
 
-/// Builds enough stripes to hold `bytes` bytes.
+/// Builds enough stripes to hold `bytes` bytes, with one extent for each.
 pub(super) fn stripes_with_extents(
     command_id: CommandId,
     bytes: u64,
@@ -362,8 +363,8 @@ impl Replica {
             .response
     }
 
-    /// Returns the id of the command that wrote the current object, and the object's size. Asserts
-    /// that the object's segments cover all of it, without gaps.
+    /// Returns the current object's version (the id of the command that wrote it) and its size.
+    /// Asserts that the object's segments cover all of it, without gaps.
     pub(super) fn object_version_and_size(&self, key_name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object {
             bucket: BUCKET,
@@ -433,9 +434,9 @@ impl Replica {
         self.table.len(space)
     }
 
-    /// Frees the data of all overwritten and deleted objects, except those that a client has
-    /// pinned. That data waits in the release queue until all earlier reads have finished. This
-    /// publishes watermarks until the queue is empty.
+    /// Publishes watermarks until the release queue is empty. That queue holds the data of
+    /// overwritten and deleted objects until all earlier reads have finished. The data of a version
+    /// that a client has pinned is not freed.
     pub(super) fn drain_release_queue(&mut self) {
         for _ in 0..10_000 {
             if self.row_count(Space::ReleaseQueue) == 0 {

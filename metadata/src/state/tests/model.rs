@@ -1,5 +1,5 @@
-//! Property tests that apply arbitrary, repeated and reordered commands, and compare the results
-//! with a simple map-based model.
+//! Property tests of the metadata state machine. They apply arbitrary, repeated and reordered
+//! commands, and compare the results with a simple in-memory model.
 //!
 //! Each command is sent under a *lease* (a gateway's session). A lease's *watermark* reports which
 //! of its commands, stripes and reads have finished.
@@ -290,9 +290,9 @@ pub(super) fn into_shared_stripe(command_id: CommandId, mut command: IndexComman
     } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the highest sequence number that shares the stripe. A stripe
-        // whose id is below the watermark accepts no more commits. With a lower id, that could
-        // happen while later PUTs still need the stripe.
+        // Derive the stripe id from the highest sequence number that shares the stripe. With a
+        // lower id, the watermark could pass the stripe while later PUTs still need it. Their
+        // commits would then be rejected.
         let last_command_id = CommandId {
             sequence: command_id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE
                 + OBJECTS_PER_STRIPE
@@ -390,8 +390,8 @@ impl ModelHarness {
         let expected = self.model.apply(envelope);
         if reply != expected {
             // The replies may differ in one case: a repeated `CompleteUpload`. The replica forgets
-            // a completed upload once its object has been overwritten or deleted and the data
-            // freed. The model never forgets it.
+            // a completed upload once its object is gone and the object's data has been freed. The
+            // model never forgets it.
             let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version_command_id: version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(

@@ -2,8 +2,8 @@
 //! (freed).
 //!
 //! Such data waits in the release queue until no read needs it. Each gateway holds a lease (a
-//! session), and publishes a *read watermark*. The watermark is a log index: all of the gateway's
-//! reads that started before it have finished.
+//! session), and publishes a *read watermark*. The watermark is a Raft log index. It says that the
+//! gateway has finished all reads that started before that index.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess};
@@ -263,8 +263,8 @@ fn complete_upload_is_atomic() {
         (object_view.part_count, segment_offsets),
         (Some(3), vec![10 * MIB, 15 * MIB])
     );
-    // Repeating CompleteUpload still succeeds after the object is deleted. It fails once the data
-    // is freed, because no rows remain.
+    // Repeating CompleteUpload still succeeds after the object is deleted. It fails once the
+    // object's data is freed, because the upload's rows are removed with the data.
     replica.run_command(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(
         replica.run_command(

@@ -1,5 +1,6 @@
-//! Tests of repacking, which rewrites small objects into new stripes. A *candidate* is an object
-//! that is worth repacking.
+//! Tests of repacking, which rewrites small objects into new stripes. A *candidate* is a small
+//! object that is worth repacking, because it spans several shards or most of its stripe has been
+//! deleted.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, NewVersion, RepackPage};

@@ -185,7 +185,7 @@ fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
         slots[10..]
     );
 
-    // The slots move off the node and back, so a repair report from the earlier epoch is now
+    // The slots move off node 5 and back. A repair report from the epoch of their first move is now
     // ignored.
     group_0.run(set_state_command(5, NodeState::Out)).unwrap();
     group_0.run(set_state_command(5, NodeState::Up)).unwrap();

@@ -2,7 +2,8 @@
 //! a *task*. A task's *revision* changes when the version's attributes change.
 //!
 //! "Replica" has two meanings here. The `Replica` type is a Raft replica of a metadata group.
-//! Elsewhere, as in S3, a replica is the copy of an object version in the destination bucket.
+//! `ReplicationStatus::Replica` is S3's term, and marks a version that was received from another
+//! bucket.
 
 use super::splits::{find_key_names, remove_rows_of_other_group, split_off_child};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes_with_extents};
@@ -263,8 +264,8 @@ fn task_includes_destination_id_of_newer_replicated_version() {
     }
     let initial_tasks = pending_tasks(&replica);
     for (task, destination_version_id) in initial_tasks.iter().zip(["oldest", "middle", "newest"]) {
-        // Completing a task twice queues the version again, because the second completion finds no
-        // pending task at its revision.
+        // Complete each task twice. The second completion finds no pending task at its revision, so
+        // it queues the version again.
         for _ in 0..2 {
             complete_task(&mut replica, task, destination_version_id);
         }

@@ -1,4 +1,5 @@
-//! Tests of bucket settings and cluster time.
+//! Tests of bucket settings, and of the cluster time. Metadata group 0 stores both, and propagates
+//! the time to the other groups.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;

@@ -1,7 +1,8 @@
-//! Tests of shortened stripes, which have fewer than 10 data shards. Covers:
+//! Tests of shortened stripes, which have fewer than 10 data shards. A stripe's *shape* is its
+//! number of data shards. The tests cover:
 //!
-//! - their validation;
-//! - the stripe counts by shape (number of data shards);
+//! - the validation of shortened stripes;
+//! - the stripe counts by shape, and the scan that adds existing stripes to them (the backfill);
 //! - restriping, which rewrites an object into new stripes;
 //! - the cluster feature level that enables shortened stripes.
 

@@ -36,8 +36,8 @@ fn moves_to_child(key_name: &str) -> bool {
     key_slot(BUCKET, key_name) % 2 == 1
 }
 
-/// Returns `count` keys. The split moves all of them to the child if `is_moved_to_child` is set,
-/// and none of them otherwise.
+/// Returns `count` object keys. If `is_moved_to_child` is set, they are keys that the split moves
+/// to the child. Otherwise they are keys that stay in the parent.
 pub(super) fn find_key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
@@ -464,8 +464,8 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
 
 #[test]
 fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
-    // Below feature level 4, the split must give the same shares as older releases do, where the
-    // child gets no limit.
+    // Below feature level 4, the split must give the same quota shares as in older releases. There,
+    // the parent keeps the whole share and the child gets no limit.
     for (level, expected_object_limits) in [(3, [Some(11), None]), (4, [Some(5), Some(6)])] {
         let mut group_0 = GroupZero::at_feature_level(Level(level));
         let child_group = MetaGroupId(3);

@@ -1,6 +1,6 @@
 //! Tests of bucket usage and quota shares. A share is the part of a bucket's quota that one
-//! metadata group enforces. The *backfill* adds existing rows to the usage counters. Usage after
-//! arbitrary command sequences is checked in `model.rs`.
+//! metadata group enforces. The *backfill* is the scan that adds existing rows to the usage
+//! counters. `model.rs` checks the usage after arbitrary command sequences.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version_command, put_version_command};

@@ -1,4 +1,4 @@
-//! Tests that compare version listings, page by page, with a naive model, and that check the cost
+//! Tests of object version listings. They compare each page with a naive model, and check the cost
 //! of a listing.
 
 use super::listing::CountingTable;
@@ -65,8 +65,8 @@ fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
     Some(key[..request.prefix.len() + offset + delimiter.len()].to_owned())
 }
 
-/// Computes a page as S3 defines it, from the ordered list of all versions. Returns its entries,
-/// and whether more follow.
+/// Computes the listing page that S3 prescribes, by brute force over the ordered list of all
+/// versions. Returns the page's entries, and whether more follow.
 fn naive_listing(
     all_versions: &[VersionListEntry],
     request: &VersionsRequest,
@@ -143,9 +143,9 @@ proptest! {
             let VersionListEntry::Version(entry) = index.get(&all_versions) else { unreachable!() };
             let version = VersionRef::Id(entry.attributes.id);
             if marker_kind == 4 {
-                // Delete the version that the pagination marker names. A client that empties a
-                // bucket does this: it deletes each page of versions, then continues after the last
-                // one.
+                // Delete the version that the pagination marker names. This happens when a client
+                // empties a bucket: it deletes each page of versions, then continues the listing
+                // after the last deleted version.
                 replica.run_command(id(1, 1000), delete_version_command(&entry.key, Some(version))).unwrap();
             }
             let version = match marker_kind {

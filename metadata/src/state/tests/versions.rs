@@ -1,4 +1,5 @@
-//! Object versioning tests: random and retried commands, checked against a simple list-based model.
+//! Tests of object versioning. Random commands, including retries, are applied to a metadata
+//! replica and to a simple model, and the results are compared.
 
 use super::model::into_shared_stripe;
 use super::*;
@@ -162,9 +163,9 @@ struct Model {
 }
 
 impl Model {
-    /// Applies a command to the model. `assigned_version_id` is the id that the replica assigned to the new
-    /// version, if the command created one. The model does not predict version ids; it only checks
-    /// that the new one sorts as the newest.
+    /// Applies a command to the model. `assigned_version_id` is the id that the replica assigned to
+    /// the new version, if the command created one. The model does not predict version ids. It only
+    /// checks that the new id sorts as the newest.
     fn apply(
         &mut self,
         envelope: &Envelope<IndexCommand>,
@@ -500,7 +501,7 @@ impl Model {
         Ok(())
     }
 
-    /// Adds `version` as the newest version of a key and queues `event_kind`, if any.
+    /// Adds `version` as the newest version of a key. Queues an event if `event_kind` is given.
     fn add_version(
         &mut self,
         key_name: &str,
@@ -1045,7 +1046,7 @@ impl ModelHarness {
         }
     }
 
-    /// Picks the version id for a request: no id, the null version, the last removed version, or
+    /// Picks the version that a request names: none, the null version, the last removed version, or
     /// one of the two newest versions.
     fn pick_version(&self, key_name: &str, version_choice: usize) -> Option<VersionRef> {
         let version_ref = |version: &ModelVersion| VersionRef::Id(version.attributes.id);
@@ -1140,9 +1141,9 @@ impl ModelHarness {
                 assert_eq!(self.readable_bytes(key_name, version), Some(version.size));
             }
         }
-        // Each of the two gateways publishes a read watermark. All of that gateway's reads that
-        // started before this log index have finished. A removed version stays readable until both
-        // watermarks reach the log index of its removal.
+        // Each of the two gateways publishes a read watermark, which is a log index. It says that
+        // the gateway has finished all reads that started before that index. A removed version
+        // stays readable until both watermarks reach the log index of its removal.
         let min_watermark = self.read_watermarks.into_iter().min().unwrap_or(0);
         for RemovedVersion {
             key_name,
@@ -1557,9 +1558,9 @@ fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
         }
         put
     };
-    // Delete a large object first, so that it is freed before the small object "a" in the shared
-    // stripe. Each command runs one bounded GC step. The two watermark commands free only part of
-    // the large object, which leaves "a" to be freed during a later PUT to the shared stripe.
+    // The goal is to have the small object "a" freed during a later PUT to its stripe. Each command
+    // frees only a limited amount of deleted data, in the order of deletion. So delete a large
+    // object before "a". The two watermark commands then free only part of the large object.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run_command(id(1, 1), large_put).unwrap();
     replica

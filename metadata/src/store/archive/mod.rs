@@ -1,10 +1,10 @@
 //! The log archive: applied Raft entries, kept in separate files so that lagging replicas can catch
 //! up.
 //!
-//! The Raft log itself is stored in sled, and is kept short for three reasons. A replica reads the
-//! whole log at startup, sled needs memory for each row, and sled's file never shrinks. If a
-//! replica was offline for an hour, the leader has therefore already purged the entries that it
-//! missed. The leader reads them from the archive instead.
+//! The Raft log itself is stored in the sled database, and is kept short for three reasons. A
+//! replica reads the whole log at startup, sled needs memory for each row, and sled's file never
+//! shrinks. If a replica was offline for an hour, the leader has therefore already purged the
+//! entries that the replica missed. The leader reads them from the archive instead.
 //!
 //! The archive is a cache, and is never synced to disk. Checksums detect damage from a power
 //! failure. If an entry is missing, the leader sends a snapshot instead.
@@ -16,12 +16,11 @@
 //!
 //! Invariant: a group's segments hold only committed entries, all from the same Raft log history.
 //! To ensure this, only applied entries are written, and a new replica removes any existing
-//! archive. A wrong entry could go unnoticed, because a follower does not check received entries at
+//! archive. A violation could go unnoticed, because a follower does not check received entries at
 //! indexes that it has already committed.
 //!
-//! On-disk layout: each segment is a file `archive/<group>-<index of the first entry>.entries` in
-//! the log store directory, and holds a sequence of records. Numbers are little-endian. Each record
-//! consists of:
+//! Each segment is a file `archive/<group>-<index of the first entry>.entries` in the log store
+//! directory. It holds one record per entry. Numbers are little-endian. Each record consists of:
 //!
 //! 1. the length of the encoded entry (u32);
 //! 2. the CRC-32C (u32) of the group id (u16), the log index (u64) and the encoded entry;
@@ -60,8 +59,8 @@ struct ArchiveState {
     /// Exclusive upper bound of the readable log indexes.
     end_index: AtomicU64,
     /// The archive holds every entry from this index up to `end_index`, unless segments have been
-    /// evicted. The value is `u64::MAX` until this process first appends, and again after a write
-    /// error.
+    /// evicted. The value is `u64::MAX` until this process first appends. A write error resets it
+    /// to `u64::MAX`.
     contiguous_start_index: AtomicU64,
 }
 
@@ -96,8 +95,9 @@ impl GroupArchive {
     /// Appends consecutive committed entries. Blocks until the write returns, but does not fsync.
     ///
     /// If the entries do not directly follow the last archived entry, the group's earlier segments
-    /// are discarded. This happens after a snapshot is installed. After a write error, logs a
-    /// warning and archives nothing for `WRITE_ERROR_BACKOFF`.
+    /// are discarded. This happens after a snapshot is installed.
+    ///
+    /// A write error is logged, and suspends archiving for `WRITE_ERROR_BACKOFF`.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (state, mut writer) = (&*self.0, self.0.writer.lock());
         let is_suspended = writer
@@ -219,7 +219,7 @@ fn push_record(record_buffer: &mut Vec<u8>, group_id: u16, entry: &Entry) -> io:
 }
 
 /// Returns the group id and log index as bytes. They are included in a record's checksum, so that a
-/// misplaced record is detected.
+/// record is rejected if it is read for the wrong group or index.
 fn checksum_prefix(group_id: u16, index: u64) -> [u8; 10] {
     let mut prefix = [0; 10];
     prefix[..2].copy_from_slice(&group_id.to_le_bytes());

@@ -1,5 +1,6 @@
 //! Sequential reader for a metadata group's archive of applied Raft entries. The archive is a
-//! sequence of files (segments), in which each entry is stored as one record.
+//! sequence of files (segments). Each entry is stored as one record, which consists of a length, a
+//! checksum and the encoded entry.
 
 use super::{GroupArchive, HEADER_BYTES, LENGTH_FIELD_BYTES, checksum_prefix};
 use crate::raft_types::Entry;
@@ -24,7 +25,8 @@ struct OpenSegment {
     file: BufReader<File>,
     first_index: u64,
     next_index: u64,
-    /// First index of the following segment, if one existed when this one was opened.
+    /// Log index at which the following segment starts, if that segment existed when this one was
+    /// opened.
     next_segment_first_index: Option<u64>,
 }
 

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 const ARCHIVE_DIR_NAME: &str = "archive";
 const SEGMENT_EXTENSION: &str = ".entries";
-/// The archive may use at most `1 / FREE_SPACE_DIVISOR` of the space available to it: the disk's
-/// free space plus the archive's current size.
+/// The archive may use at most `1 / FREE_SPACE_DIVISOR` of the space available to it. The available
+/// space is the disk's free space plus the archive's current size.
 const FREE_SPACE_DIVISOR: u64 = 16;
 /// Minimum interval between the size limit checks that `pin_from` triggers. Those checks enforce
 /// the limit even while no segments are being created.
@@ -21,8 +21,9 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The group id, and the log index of the segment's first entry.
 type SegmentId = (u16, u64);
 
-/// The segment files of all groups. Eviction only unlinks a finished segment, so a reader that has
-/// it open can keep reading. A segment that is still being written is truncated as well.
+/// The segment files of all groups. A segment is *open* while it is being written, and *closed*
+/// afterwards. Evicting a closed segment only unlinks it, so a reader that is using the file can
+/// keep reading. Evicting an open segment also truncates it.
 pub(crate) struct SegmentFiles {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -92,6 +93,7 @@ impl SegmentFiles {
 
     /// Creates a segment that starts at `first_index`. First removes the group's segments that
     /// start at or after that index, because their entries are being applied again after a restart.
+    ///
     /// `follows_gap` means that entries are missing before `first_index`. In that case, all of the
     /// group's segments are removed.
     pub(super) fn create_segment(
@@ -168,8 +170,8 @@ impl SegmentFiles {
             .map(|((_, first_index), _)| *first_index)
     }
 
-    /// Finds the segment that would hold log index `log_index`. Returns the first log index of that
-    /// segment, and that of the following segment if there is one.
+    /// Finds the segment that would hold `log_index`. Returns the first log index of that segment,
+    /// and that of the following segment if there is one.
     pub(super) fn find_segment(&self, group_id: u16, log_index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
         let (_, first_index) = *inventory
@@ -207,7 +209,7 @@ impl SegmentFiles {
             .map_or(0, |segment| segment.bytes);
     }
 
-    /// Evicts segments to enforce the size limit. Pinned segments and segments being written are
+    /// Evicts segments to enforce the size limit. Segments that are open or hold pinned entries are
     /// evicted only while the archive exceeds twice the limit.
     fn enforce_size_limit(&self, inventory: &mut SegmentInventory) {
         inventory.last_space_check_at = Some(Instant::now());
@@ -287,7 +289,7 @@ impl SegmentInventory {
     }
 
     /// Returns the oldest non-empty segment. The caller has already evicted all closed segments, so
-    /// this is a segment that is being written.
+    /// the result is an open one.
     fn oldest_open_segment(&self) -> Option<SegmentId> {
         let non_empty_segments = self
             .segments

@@ -1,9 +1,9 @@
 //! Checks that acknowledged Raft log entries survive a power cut.
 //!
 //! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged
-//! index. The store is on a loop-mounted ext4 image. Its journal commits only every ten minutes, so
-//! unsynced writes rarely reach the image. The test stops the child midway and copies the image. It
-//! then mounts the copy and reads the log.
+//! index. The store is on a loop-mounted ext4 image. The ext4 journal commits only every ten
+//! minutes, so unsynced writes rarely reach the image. The test stops the child midway and copies
+//! the image. It then mounts the copy and reads the log.
 //!
 //! The test needs root and loop devices. Without them, it prints a message and is skipped.
 
@@ -22,8 +22,8 @@ const IMAGE_BYTES: u64 = 256 << 20;
 const CHILD_DIR_ENV: &str = "TENFOUR_POWER_CUT_FOLDER";
 const GROUP_COUNT: u16 = 2;
 
-/// Builds a batch of 1 B to 1 MiB, usually small. Its size and content are derived from `group_id` and
-/// `index`.
+/// Builds the payload of a log entry, from 1 B to 1 MiB and usually small. Its size and content are
+/// derived from `group_id` and `index`.
 fn build_batch(group_id: u16, index: u64) -> BatchBuilder {
     let payload_sizes = [
         1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000,

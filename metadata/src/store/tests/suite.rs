@@ -1,6 +1,6 @@
-//! Runs openraft's storage test suite on the log store and state machine. It runs once for metadata
-//! group 0, whose tables are in sled, and once for another group, whose tables are in fjall. The
-//! `reopened` module adds tests of restarts and of replication reads.
+//! Runs openraft's storage test suite on the log store and state machine. The suite runs once for
+//! metadata group 0, which stores its tables in sled. It runs again for another group, which stores
+//! them in fjall. The `reopened` module adds tests of restarts and of replication reads.
 
 use crate::raft::{GroupTables, StateMachine};
 use crate::raft_types::{StorageError, TypeConfig};

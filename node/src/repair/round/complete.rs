@@ -1,13 +1,14 @@
-//! Reports slot moves as complete, unless that would reduce a stripe's fault tolerance. Terms:
+//! Tells the metadata service that slots have finished moving to their new disks, unless that would
+//! reduce a stripe's fault tolerance. Terms:
 //!
 //! - A *slot* is one shard position of a placement group.
 //! - The cluster map assigns each slot to a disk, which is the *home disk* of the slot's shards.
-//! - A shard is *misplaced* if it is stored on another disk than its home disk.
+//! - A shard is *misplaced* if it is stored on a disk other than its home disk.
 //!
-//! A stripe that was written while a node was down has misplaced shards, so some other node holds
-//! several of its shards. In a small cluster, a slot may move to that same node before the
-//! misplaced shards return home. The node would then hold more shards than the stripe can afford to
-//! lose. Such a stripe is called *weakened*.
+//! If a node is down while a stripe is written, its shards go to other nodes and are misplaced. One
+//! node may then hold several shards of the stripe. In a small cluster, a slot may move to that
+//! same node before the misplaced shards return home. The node would then hold more shards than the
+//! stripe can afford to lose. Such a stripe is called *weakened*.
 //!
 //! The slot's completion is therefore deferred until the misplaced shards are back on their home
 //! disks. Meanwhile, the slot's previous disks keep their copies. A repair round waits only
@@ -33,8 +34,8 @@ const SLOTS_PER_COMMAND_MAX: usize = 1024;
 /// Maximum time that one round waits for misplaced shards to return to their home disks.
 const MISPLACED_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A deferred slot is reported as complete anyway if its count of weakened stripes has not
-/// decreased for this long.
+/// How long a slot may stay deferred without progress before it is reported as complete anyway.
+/// Progress means that the slot's count of weakened stripes decreases.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Placement group slots that are moving to this node, each with its destination disk.
@@ -81,9 +82,9 @@ impl DeferredSlots {
 }
 
 impl RepairRound<'_> {
-    /// Reports the assignment's moving slots, except `unfinished_slots`, as complete. Defers those
-    /// whose completion would weaken a stripe. `unwritable_disks` holds the disks that are full or
-    /// unhealthy.
+    /// Reports the moves of the assignment's slots as complete, except for `unfinished_slots`.
+    /// Defers each slot whose completion would weaken a stripe. `unwritable_disks` holds the disks
+    /// that are full or unhealthy.
     pub(super) async fn complete_slots(
         &self,
         assignment: &RepairAssignment<'_>,

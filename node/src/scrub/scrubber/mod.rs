@@ -1,6 +1,7 @@
 //! Scrubs one disk in cycles. A cycle is one pass over the disk, and has two phases:
 //!
-//! 1. Compare the stripe metadata with the disk's shard index, to find missing shards.
+//! 1. Compare the metadata service's stripe table with the disk's shard index, to find missing
+//!    shards.
 //! 2. Read and verify each copy. A copy is a shard as stored on this disk.
 
 mod table;
@@ -23,20 +24,20 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Number of shard copies that are listed from the shard index at a time.
 const COPIES_PER_PAGE: usize = 256;
-/// A cycle is paced to finish within this fraction of the configured scrub period. The rest is
-/// slack for delays. Given as (numerator, denominator).
+/// A cycle is paced to finish within this fraction of the configured scrub period, given as
+/// (numerator, denominator). The rest of the period is slack for delays.
 const CYCLE_TIME_FRACTION: (u64, u64) = (4, 5);
 /// Minimum rate of a scheduled cycle. A nearly empty disk therefore finishes its cycle early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// While the disk is serving requests, scrub pauses after each copy. The pause is this many times
-/// as long as the copy took to read.
+/// While the disk is serving requests, scrub pauses after each copy. The length of the pause is the
+/// copy's read time multiplied by this factor.
 const BUSY_PAUSE_FACTOR: u32 = 3;
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How often to check whether a scheduled cycle is due. A scrub that an operator requests starts
 /// without this delay.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub waits while more than this many bad shards await repair. If repair makes no progress for a
-/// total of `REPAIR_WAIT_MAX`, scrub stops waiting for the rest of the cycle.
+/// Scrub pauses while more than this many bad shards await repair. Once a cycle has waited a total
+/// of `REPAIR_WAIT_MAX` without repair making progress, it no longer pauses.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between saves of the scrub position to disk.
@@ -63,9 +64,10 @@ pub(super) struct Scrubber {
     state: ScrubState,
     /// The state to save in the next checkpoint. It advances only while no bad shard awaits repair.
     checkpoint_state: ScrubState,
-    /// Set while a cycle compares the stripe metadata with the disk's shard index.
+    /// Set while a cycle compares the stripe table with the disk's shard index.
     table_scan: Option<TableScan>,
-    /// How much longer this cycle may wait while repair makes no progress.
+    /// How much longer this cycle may wait for repair, counting only the time in which repair makes
+    /// no progress.
     repair_wait_budget: Duration,
     /// When this scrubber started, and the disk's uptime in seconds at that moment. The uptime
     /// accumulates across node restarts.
@@ -244,8 +246,9 @@ impl Scrubber {
         }
     }
 
-    /// Waits for repair to catch up, which limits the memory used by the list of bad shards. The
-    /// wait is bounded, so that unrepairable shards cannot block a cycle.
+    /// Waits until repair has reduced the number of bad shards to `PENDING_REPAIRS_MAX`. This
+    /// limits the memory that the list of bad shards uses. The wait is bounded, so that
+    /// unrepairable shards cannot block a cycle.
     async fn wait_for_repair(&mut self) {
         let mut previous_pending_count = usize::MAX;
         loop {

@@ -2,11 +2,11 @@
 //! index. The stripe table is kept by the metadata service, and has one row per stripe.
 //!
 //! A shard is reported missing only after a second check, which uses a freshly read stripe row and
-//! the newest cluster map. The row must still place the shard on this disk, and the index must
-//! still lack it.
+//! the newest cluster map. The row must still place the shard on this disk, and the shard index
+//! must still lack it.
 //!
-//! A shard that is being written is never reported, because it is durable before any row references
-//! it. Shards that are still being moved to this disk are left to repair.
+//! A shard that is being written is never reported, because a row references a shard only after the
+//! shard is durable. Shards that are still being moved to this disk are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::ShardProblem;
@@ -17,7 +17,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// A scan of the rows that may have shards on the disk.
+/// A scan of the stripe rows that may have shards on the disk.
 pub(super) struct TableScan {
     row_scan: StripeRowScan,
     /// Shards from the last page of rows that seem to be missing from the disk. They await the
@@ -26,8 +26,8 @@ pub(super) struct TableScan {
 }
 
 impl Scrubber {
-    /// Compares the next page of stripe rows with the index, or retries the previous page after an
-    /// error. Returns whether the scan is finished.
+    /// Compares the next page of stripe rows with the shard index, or retries the previous page
+    /// after an error. Returns whether the scan is finished.
     pub(super) async fn advance_table_scan(&mut self) -> Result<bool, ScrubError> {
         let started_at = Instant::now();
         let mut scan = match self.table_scan.take() {
@@ -112,7 +112,7 @@ impl Scrubber {
     }
 }
 
-/// Returns selectors for the rows that may have shards on the disk.
+/// Returns the selectors (row filters) that match the stripe rows that may have shards on the disk.
 fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
     let placement_groups = (0..).map(PlacementGroupId).zip(&map.groups);
     let groups_on_disk =

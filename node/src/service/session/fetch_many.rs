@@ -28,8 +28,8 @@ struct PendingFetchMany {
     pending_response: PendingResponse,
 }
 
-/// Records the result of one range, and copies its data into `batch_buffer` at `buffer_offset`. After the
-/// last range, passes all results to the session's task.
+/// Records the result of one range, and copies its data to `buffer_offset` in the request's
+/// `batch_buffer`. After the last range, passes all results to the session's task.
 fn complete_range(
     pending_batch: &Mutex<Option<PendingFetchMany>>,
     (range_index, buffer_offset): (usize, usize),

@@ -1,15 +1,15 @@
 //! Adds records to the shard index during a background index rebuild. This is called *backfill*.
 //!
 //! The rebuild scans the unindexed segments of the disk's log, and produces batches of records.
-//! Only the appender thread may change the index, so it applies these batches between its group
-//! commits.
+//! Only the appender thread may change the index, so the appender applies these batches between its
+//! group commits.
 //!
 //! The *gap* is the range of the log that is not indexed yet. Invariant: a batch is applied only if
 //! the gap has not changed since the batch was scanned.
 //!
 //! Comparing the gap's bounds is not enough. If the index is damaged during the scan, the rebuild
-//! restarts, and the new gap may have the same bounds. `Index::rebuild_generation` changes with
-//! every rebuild, so it is compared as well.
+//! restarts, and the new gap may have the same bounds. The appender therefore also compares
+//! `Index::rebuild_generation`, a counter that changes with every rebuild.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -21,7 +21,7 @@ use crate::store::shared::SharedDiskState;
 use crate::store::space::SpaceState;
 use tenfour_types::shard_service::ShardError;
 
-/// Records scanned from one segment, in order.
+/// Records scanned from one segment, in log order.
 pub(in crate::store) struct BackfillBatch {
     /// The index's gap when the records were scanned.
     pub(in crate::store) gap: UnindexedRange,
@@ -57,7 +57,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let mut tombstones = Vec::new();
         for record in &scanned_records {
-            // Do the lookups before taking the lock, since they may block on index I/O.
+            // Compute the index changes before taking the lock, since their lookups may block on
+            // index I/O.
             let index_changes = RedoChanges::new(index, segment_number, record)
                 .map_err(|error| self.shared.handle_index_error(&error))?;
             let mut state = space.lock();
@@ -90,7 +91,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 }
 
-/// Returns whether the record at `row` was written after the end of the gap.
+/// Returns whether the record that `row` points to was written after the end of the gap. A
+/// segment's `order` is its position in the log.
 fn was_written_after_gap<F>(state: &SpaceState<F>, gap: &UnindexedRange, row: &IndexRow) -> bool {
     let segment_order = state
         .segments

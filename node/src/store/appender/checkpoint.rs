@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 /// A checkpoint is due once the log has advanced by this many segments since the last checkpoint.
 const SEGMENTS_BETWEEN_CHECKPOINTS_MAX: u64 = 16;
-/// While the appender waits for a checkpoint, it tries to start a new one at this interval. The
-/// checkpoint in progress may not cover enough of the log.
+/// While the appender waits for a checkpoint, it tries to start a new one at this interval. A new
+/// one may be needed because the checkpoint in progress may not cover enough of the log.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a disk that is being closed waits for a checkpoint in progress. A timeout is harmless,
-/// because the next startup just replays more of the log.
+/// How long the appender waits for a checkpoint in progress when the disk is being closed. A
+/// timeout is harmless, because the next startup just replays more of the log.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -92,9 +92,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.is_stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until a durable checkpoint covers all segments before the one being written. Then
-    /// clears the disk-full flags, so that the maintenance thread searches for a free segment
-    /// again.
+    /// Waits until a durable checkpoint covers all segments before the one being written. Emptied
+    /// segments can then be reused, so this also clears the disk-full flags. That makes the
+    /// maintenance thread search for a free segment again.
     pub(super) fn checkpoint_and_wait(&self) {
         let active_segment_order = self.shared.space.lock().log_end_position().order;
         self.checkpoint_until(|state| state.checkpointed_order >= active_segment_order);

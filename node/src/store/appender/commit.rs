@@ -1,15 +1,16 @@
 //! Group commit: records that arrived together are written contiguously, flushed once, and only
 //! then acknowledged.
 //!
-//! Each step has its own type:
+//! A batch of records has a different type after each step:
 //!
-//! - A [`UnwrittenBatch`] is in memory.
+//! - An [`UnwrittenBatch`] is in memory.
 //! - A [`WrittenBatch`] has been written.
 //! - A [`FlushedBatch`] has been through `fdatasync`.
 //! - A [`ConfirmedBatch`] has also passed a check that the disk's directory still exists.
 //!
 //! A successful response requires a [`Durable`] token, which is available only after
-//! [`FlushedBatch::confirm_directory_exists`]. Code that acknowledges too early therefore does not compile.
+//! [`FlushedBatch::confirm_directory_exists`]. Code that acknowledges too early therefore does not
+//! compile.
 
 use crate::disk::{Disk, IoEngine};
 use crate::store::index::IndexRow;
@@ -139,8 +140,8 @@ impl<F, M: RecordMemory> UnwrittenBatch<F, M> {
             .measure(|| engine.write(&position.file, u64::from(position.offset), &record_buffers));
         match io_timers.count_if_error(write_result) {
             Ok(()) => Ok(WrittenBatch(self)),
-            // ENOSPC is fatal like any other error here, since the segment's space was already
-            // allocated.
+            // Even ENOSPC is fatal here. It should not occur, because the segment's space was
+            // already allocated.
             Err(error) => {
                 shared.health.poison("writing records", &error);
                 Err(self.fail(ShardError::DiskOutOfService))
@@ -164,8 +165,8 @@ impl<F, M: RecordMemory> UnwrittenBatch<F, M> {
 pub(in crate::store) struct WrittenBatch<F, M>(UnwrittenBatch<F, M>);
 
 impl<F, M: RecordMemory> WrittenBatch<F, M> {
-    /// Calls `fdatasync` once for the whole batch. A failure is never retried. It poisons the disk,
-    /// which takes it out of service.
+    /// Calls `fdatasync` once for the whole batch. A failed flush is never retried. Instead, the
+    /// disk is poisoned, that is, taken out of service.
     pub(in crate::store) fn flush<D: Disk<File = F>>(
         self,
         engine: &mut D::IoEngine,
@@ -252,8 +253,8 @@ impl<M> FailedBatch<M> {
 }
 
 /// Writes and flushes records that the store generates itself: tombstones, and shards moved by
-/// compaction. A failure poisons the disk. `operation_description` names the operation in the error
-/// report.
+/// compaction. A failure poisons the disk, and the reported reason then includes
+/// `operation_description`.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::IoEngine,
     shared: &SharedDiskState<D>,

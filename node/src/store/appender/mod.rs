@@ -47,8 +47,11 @@ pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The result of `Appender::allocate_log_space`.
 ///
 /// The first element is the batch to continue with. It is a new batch if the old one had to be
-/// committed. The second is the segment number, offset and stamp of the allocated space. A stamp is
-/// the record prefix that ties a record to its log position.
+/// committed.
+///
+/// The second element holds the segment number and offset of the allocated space, and the stamp for
+/// the record that goes there. A stamp is a prefix that identifies the record's position in the
+/// log.
 type AllocationResult<F, M> = (
     UnwrittenBatch<F, M>,
     Result<(u32, u32, RecordStamp), ShardError>,
@@ -59,8 +62,9 @@ pub(super) enum AppendJob<M> {
     Delete(Vec<ShardKey>, DeleteCallback),
     /// Live records and tombstones that the compactor is moving out of an old segment.
     Move(MoveBatch, MoveResultSender),
-    /// Records to add to the index during an index rebuild. The compactor thread has scanned them
-    /// from unindexed segments. With `None`, the appender only takes a checkpoint if one is due.
+    /// Records that the compactor thread has scanned from unindexed segments, to be added to the
+    /// index during an index rebuild. If there is no batch, the appender only takes a checkpoint if
+    /// one is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -108,8 +112,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         })
     }
 
-    /// Commits batches until the queue is closed, then leaves a final checkpoint for the
-    /// maintenance thread to write.
+    /// Commits batches until the queue is closed. Then starts a final checkpoint, which the
+    /// maintenance thread writes.
     pub(super) fn run(mut self) {
         let mut jobs = Vec::new();
         if let Err(error) = self.erase_torn_records() {
@@ -133,8 +137,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     fn process_jobs(&mut self, jobs: &mut Vec<AppendJob<M>>) {
         let mut batch = UnwrittenBatch::new();
-        // Apply backfill jobs first: the scanned records are older than any shard written in this
-        // batch, and the index must see them in that order.
+        // Apply backfill jobs first. Their records are older than any shard written in this batch,
+        // and the index must receive older records before newer ones.
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
@@ -153,8 +157,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     }
                 }
                 AppendJob::Delete(keys, callback) => {
-                    // Commit the batch before deleting: the delete must find earlier writes in the
-                    // index, and later writes must not see the deleted copies.
+                    // Commit the batch before deleting. The delete must find earlier writes in the
+                    // index, and later writes must not be taken for duplicates of the deleted
+                    // shards.
                     self.commit_batch(batch);
                     batch = UnwrittenBatch::new();
                     callback(self.delete_shards(&keys));
@@ -239,8 +244,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         batch
     }
 
-    /// Allocates `requested_bytes` of the log, directly after the batch's records. If they do not
-    /// fit there, commits the batch first and continues with a new one.
+    /// Allocates `requested_bytes` of the log, directly after the batch's records. If there is not
+    /// enough space there, commits the batch first and continues with a new one.
     pub(super) fn allocate_log_space(
         &mut self,
         mut batch: UnwrittenBatch<D::File, M>,
@@ -254,14 +259,14 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if self.shared.health.is_poisoned() {
                 return (batch, Err(ShardError::DiskOutOfService));
             }
-            // Fail instead of waiting: a broken index must be rebuilt, and the rebuild cannot start
+            // Fail instead of waiting for the broken index to be rebuilt. The rebuild cannot start
             // until this append has ended.
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
             // Report the disk as full if no further record can be indexed. That is the case when
-            // the index has reached its limit of in-memory rows, and lacks the disk space for a
-            // checkpoint.
+            // the index has reached its limit of in-memory rows, and there is no disk space for a
+            // checkpoint that would write them out.
             if self.shared.index.recent_row_count() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
@@ -371,8 +376,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             match self.shared.locate(key) {
                 Ok(row) => deleted_rows.push((*key, row)),
-                // The shard is not on this disk. If it still has an index row, that row points into
-                // a removed or reused segment, so remove it.
+                // The disk has no usable record of the shard. If the shard still has an index row,
+                // that row points into a removed or reused segment. Remove the row.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
                     self.shared.index.apply_row_changes([(*key, None)]);
                 }
@@ -402,12 +407,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     /// Zeroes the headers of the torn records that recovery found.
     ///
-    /// This must run before anything is appended, so that their segment stays the last one in the
-    /// log. If the node crashes while erasing, recovery then finds them again.
+    /// This must run before anything is appended, so that the torn records' segment stays the last
+    /// one in the log. If the node crashes while erasing, recovery then finds the records again.
     ///
-    /// Writing tombstones for them instead would be unsafe. In a later index rebuild, a torn record
-    /// would supersede an earlier, intact copy of the same shard, and the tombstone would then
-    /// delete the shard.
+    /// Writing tombstones for torn records instead would be unsafe. In a later index rebuild, a
+    /// torn record would supersede an earlier, intact copy of the same shard. The tombstone would
+    /// then delete the shard.
     fn erase_torn_records(&mut self) -> std::io::Result<()> {
         let torn_record_offsets = std::mem::take(&mut self.torn_offsets);
         let file = self

@@ -1,8 +1,8 @@
 //! Moves records within a disk's log for compaction, so that their old segment can be reused.
 //!
-//! A crash may leave both copies of a record, without a tombstone for the old one. Recovery then
-//! keeps the copy with the higher sequence number. Invariant: an old copy is tombstoned only after
-//! the new copy is durable and indexed.
+//! Invariant: a record's old copy is tombstoned only after the new copy is durable and indexed. A
+//! crash in between leaves both copies. Recovery then keeps the one with the higher sequence
+//! number.
 
 use super::Appender;
 use super::commit::{IndexUpdate, UnwrittenBatch, write_durably};
@@ -26,13 +26,13 @@ pub(in crate::store) struct RecordToMove {
 pub(in crate::store) struct MoveBatch {
     /// The records' total size must fit in one segment.
     pub(in crate::store) records: Vec<RecordToMove>,
-    /// Tombstones for the old copies of records that earlier batches moved. Also includes the
-    /// tombstones in the old segment that are still needed.
+    /// Two kinds of tombstones: new ones for the old copies of records that earlier batches moved,
+    /// and existing ones in the old segment that are still needed.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
-/// Sends the result of a move back to the compactor: the tombstones for the moved records' old
-/// copies. The compactor submits them with a later batch.
+/// Sends the result of a move back to the compactor. A successful result holds the tombstones for
+/// the moved records' old copies. The compactor submits those tombstones with a later batch.
 pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, ShardError>>;
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -40,8 +40,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         move_batch: MoveBatch,
     ) -> Result<Vec<Tombstone>, ShardError> {
-        // Do not compact during an index rebuild. The rebuild could scan an old copy after its
-        // tombstone was applied, which would resurrect the copy.
+        // Do not compact during an index rebuild. The rebuild could scan an old copy after that
+        // copy's tombstone was applied, and would then resurrect the copy.
         if self.shared.index.is_incomplete() {
             return Err(ShardError::Overloaded);
         }

@@ -6,7 +6,7 @@
 //!
 //! The compactor thread scans the records, and the appender thread adds them to the index. The scan
 //! pauses regularly while foreground requests are arriving, so that they get most of the disk's
-//! time. Index checkpoints record the scan's progress, so it resumes after a restart.
+//! time. Index checkpoints record the scan's progress, so that the scan resumes after a restart.
 //!
 //! Invariant: the scan starts only after the appender has erased any partly written (torn) records
 //! that a crash left behind.
@@ -37,11 +37,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// `UNREADABLE_SEGMENTS_MAX` segments remain unreadable, the disk is considered failed.
 const SCAN_ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
-/// Delay after an error, and polling interval while too many index rows await a checkpoint.
+/// Delay before a retry after an error. Also the polling interval while the scan waits for a
+/// checkpoint, because the index holds too many rows in memory.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of tombstones that backfill queues in `pending_tombstones`. Any more are
-/// discarded. Backfill produces a tombstone for each scanned record that a newer write has
-/// superseded.
+/// Backfill produces a tombstone for each scanned record that a newer write has superseded. At most
+/// this many are queued in `pending_tombstones`, and any more are discarded.
 const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
 type AppendQueue<M> = JobQueue<AppendJob<M>>;
@@ -56,7 +56,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     fn scan_unindexed_segments(&mut self) -> Result<(), ShardError> {
-        // This empty job completes only after the appender has erased the torn records.
+        // Wait until the appender has erased the torn records. It handles this empty job only after
+        // that.
         submit_backfill_batch(&self.append_queue, None)?;
         let (unindexed_segments, rebuild_generation) = {
             let state = self.shared.space.lock();
@@ -115,8 +116,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Scans a segment into the index. A partly unreadable segment stays in the gap, so that it is
-    /// scanned again, unless this is the last attempt.
+    /// Scans a segment into the index. If part of the segment is unreadable and this is not the
+    /// last attempt, the segment stays in the gap, so that it is scanned again.
     fn backfill_segment(
         &mut self,
         (gap, rebuild_generation): (UnindexedRange, u64),
@@ -230,7 +231,8 @@ impl BackfillThrottle {
         }
     }
 
-    /// Pauses at the end of a time slice if there were requests during it.
+    /// If the current time slice is over and foreground requests arrived during it, pauses the
+    /// scan.
     fn pause_if_busy<D: Disk>(&mut self, shared: &SharedDiskState<D>) {
         let elapsed = self.slice_started_at.elapsed();
         if elapsed >= TIME_SLICE {

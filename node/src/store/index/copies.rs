@@ -15,8 +15,8 @@ pub struct StoredCopy {
     pub payload_bytes: u32,
     /// Size of the record on disk.
     pub record_bytes: u64,
-    /// The record's position in the disk's write order. Copies stored or moved later have a higher
-    /// number.
+    /// The record's sequence number, which is its position in the disk's write order. Copies that
+    /// were stored or moved later have a higher number.
     pub sequence: u64,
 }
 
@@ -41,7 +41,8 @@ impl Index {
             let page = self.read_page_once(after_key, limit)?;
             // Retry if a checkpoint moved rows from memory to the on-disk database during the read.
             // The read scans the database first and memory second, so it may have missed those
-            // rows. Retries are rare, because checkpoints are thousands of rows apart.
+            // rows. Retries are rare, because thousands of rows are written between two
+            // checkpoints.
             if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }

@@ -1,13 +1,14 @@
-//! Reads and writes the shard index's files. They form a database of fjall, an embedded LSM
-//! key-value store. Any part of the files may be corrupt.
+//! Reads and writes the shard index's files. The files are a database of fjall, an embedded LSM
+//! key-value store. Any part of them may be corrupt.
 //!
 //! fjall detects most corruption by checksum when it reads the data, possibly long after opening.
 //! It then returns an error or panics.
 //!
-//! But if fjall's write-ahead journal is damaged, one keyspace can silently lose its last rows. To
-//! detect that, each checkpoint (a batch of index rows) ends with a *marker* that holds its log
-//! position. The marker is written to both keyspaces, `rows` and `meta`. It is valid only if the
-//! two copies agree.
+//! One kind of corruption is silent: if fjall's write-ahead journal is damaged, one keyspace can
+//! lose its last rows. The database has two keyspaces, `rows` and `meta`. To detect the loss, each
+//! checkpoint (a batch of index rows) ends by writing a *checkpoint marker* to both keyspaces. The
+//! marker holds the checkpoint's log position. A checkpoint is valid only if the two copies of its
+//! marker agree.
 //!
 //! Invariant: nothing here panics, whatever the files contain.
 
@@ -26,8 +27,8 @@ const CACHE_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 const MEMTABLE_BYTES_MAX: u64 = 8 << 20;
 const OPEN_FILES_MAX: usize = 64;
-/// Number of fjall worker threads. A single worker can deadlock, since it both fills and drains the
-/// work queue.
+/// Number of fjall worker threads. A single worker can deadlock, because workers both add to
+/// fjall's work queue and drain it.
 const WORKER_THREAD_COUNT: usize = 2;
 
 const CHECKPOINT_MARKER_KEY: &str = "checkpoint";
@@ -118,8 +119,8 @@ impl IndexFiles {
 
     /// Returns whether the `rows` keyspace still has all rows of the last checkpoint.
     ///
-    /// Older releases did not copy the checkpoint marker into `rows`. For their checkpoints, this
-    /// can detect only that `rows` is completely empty.
+    /// Older releases did not copy the checkpoint marker into `rows`. For their checkpoints, the
+    /// only loss that can be detected is a completely empty `rows` keyspace.
     pub(super) fn has_all_checkpointed_rows(&self) -> Result<bool, fjall::Error> {
         let marker_bytes = self.load_value(CHECKPOINT_MARKER_KEY)?;
         self.with_database(|db| match marker_bytes {

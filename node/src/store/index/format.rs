@@ -8,11 +8,12 @@ use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;
 
 const FORMAT_VERSION: u8 = 1;
-/// Format version of checkpoints and summaries that include segment headers.
+/// Format version of checkpoints and segment summaries that include segment headers.
 ///
 /// Older releases cannot decode this version, so they rebuild the index. That is intended. An older
-/// release does not record new generations in the generation journal, so the checkpointed headers
-/// would become stale without anyone noticing.
+/// release starts new generations without recording them in the generation journal (see
+/// `generation_journal`). If it kept using the index, the checkpointed headers would silently
+/// become stale.
 const VERSION_WITH_HEADERS: u8 = 2;
 /// Format version of checkpoints that include a gap. Older releases cannot decode this version
 /// either, and rebuild the index. If they used the index, they would treat the unscanned segments
@@ -32,7 +33,7 @@ pub struct IndexRow {
 /// A position in a disk's log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(in crate::store) struct LogPosition {
-    /// The order of the segment generation that contains the position.
+    /// The order (consecutive number) of the segment generation that contains the position.
     pub(in crate::store) order: u64,
     /// Offset in that segment.
     pub(in crate::store) offset: u32,
@@ -54,12 +55,12 @@ pub(in crate::store) struct UnindexedRange {
 }
 
 impl UnindexedRange {
-    /// Returns whether the generation with this order may have unindexed records.
+    /// Returns whether the generation numbered `order` may have unindexed records.
     pub(in crate::store) fn contains(&self, order: u64) -> bool {
         (self.first_order..=self.last_order).contains(&order)
     }
 
-    /// Returns the gap that remains once all generations up to `order` are scanned.
+    /// Returns the gap that remains once all generations up to and including `order` are scanned.
     pub(in crate::store) fn remaining_after(self, order: u64) -> Option<Self> {
         (order < self.last_order).then(|| Self {
             first_order: order + 1,
@@ -86,8 +87,8 @@ pub(in crate::store) struct CheckpointMarker {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: LogPosition,
     /// The segment summaries include the header of every generation whose order is below this
-    /// value. `None` if they include no headers. Headers are omitted as long as the cluster can
-    /// still be rolled back to an older release.
+    /// limit. `None` if the summaries include no headers, which is the case as long as the cluster
+    /// can still be rolled back to an older release.
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<UnindexedRange>,

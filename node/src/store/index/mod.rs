@@ -55,15 +55,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
 /// Maximum number of new rows in memory. Beyond this, appends wait.
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
-/// Maximum number of shards that can be marked as damaged. The mark ensures that a repaired shard
-/// is written, instead of being skipped as a duplicate of the damaged record.
+/// Maximum number of shards that can be marked as damaged. Marking a shard ensures that its
+/// repaired copy is written, instead of being skipped as a duplicate of the damaged record.
 const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 
-/// Maximum number of leftover `.damaged-N` directories, which hold discarded indexes that could not
-/// be removed.
+/// A discarded index is renamed to a `.damaged-N` directory, and then removed. This is the maximum
+/// number of such directories that may be left over because their removal failed.
 const DISCARDED_INDEX_DIRS_MAX: u32 = 8;
 
-/// Logged, with the reason, when an index must be rebuilt.
+/// The message that is logged when an index must be rebuilt.
 pub(super) const REBUILD_MESSAGE: &str = "the disk's shard index is damaged or missing; rebuilding it from the disk's segment files, with no loss of \
      data";
 
@@ -116,8 +116,8 @@ impl Index {
     /// An outer `Err` is transient, and means that file descriptors ran out.
     ///
     /// An inner `Err` means that the index must be rebuilt, because it is corrupt or belongs to
-    /// another disk. Rebuilding is left to the caller, which may find that the disk itself is
-    /// failing.
+    /// another disk. The caller starts the rebuild, because it may first find that the disk itself
+    /// is failing.
     pub(super) fn open(
         dir: &Path,
         disk_generation: u64,
@@ -171,7 +171,7 @@ impl Index {
     }
 
     /// Returns the open files. Fails if they are corrupt, or are being reopened or rebuilt. The
-    /// error is a synthetic `EMFILE`, because callers treat that error as transient.
+    /// failure is reported as `EMFILE`, because callers treat that error as transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed_error = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
@@ -246,15 +246,15 @@ impl Index {
         !self.rebuild_generation().is_multiple_of(2)
     }
 
-    /// Returns whether the index has been complete the whole time since
-    /// [`Index::rebuild_generation`] returned the given value. Only then does a missing row prove
+    /// Returns whether the index has been complete without interruption since the caller read
+    /// `rebuild_generation` from [`Index::rebuild_generation`]. Only then does a missing row prove
     /// that the shard is not on the disk.
     pub(super) fn was_complete_since(&self, rebuild_generation: u64) -> bool {
         rebuild_generation.is_multiple_of(2) && self.rebuild_generation() == rebuild_generation
     }
 
     /// Marks the index as incomplete. Called when a rebuild starts or restarts. The index stays
-    /// incomplete until a checkpoint covers the whole log, with no `UnindexedRange`.
+    /// incomplete until a checkpoint covers the whole log, with no unindexed range (gap).
     pub(super) fn mark_incomplete(&self) {
         self.rebuild_generation
             .fetch_add(1 + u64::from(self.is_incomplete()), Ordering::AcqRel);
@@ -331,7 +331,7 @@ impl Index {
             .for_each(|(key, row)| visit(key, row));
     }
 
-    /// Records new locations; `None` removes a row.
+    /// Inserts or replaces the given rows in memory. A `None` removes the shard's row.
     pub(super) fn apply_row_changes(
         &self,
         rows: impl IntoIterator<Item = (ShardKey, Option<IndexRow>)>,
@@ -417,8 +417,8 @@ impl Index {
 
     /// Records that no stripe references the shard, so it needs no repair.
     ///
-    /// `is_record_present` says whether its damaged record is still on the disk. If so, the shard stays
-    /// marked as damaged, so that a later write replaces that record.
+    /// `is_record_present` says whether the shard's damaged record is still on the disk. If so, the
+    /// shard stays marked as damaged, so that a later write replaces that record.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_record_present: bool) {
         let mut damaged_shards = self.damaged_shards.lock();
         match damaged_shards.get_mut(key) {
@@ -445,8 +445,8 @@ impl Index {
 
     /// Clears the shard's damage mark, and returns whether the shard may be damaged.
     ///
-    /// Marks beyond `DAMAGED_SHARDS_MAX` are dropped. At that limit, this therefore returns true
-    /// even for an unmarked shard.
+    /// Once `DAMAGED_SHARDS_MAX` shards are marked, further damage goes unrecorded. While that
+    /// limit is reached, this therefore returns true even for an unmarked shard.
     pub(super) fn take_damage_mark(&self, key: &ShardKey) -> bool {
         let mut damaged_shards = self.damaged_shards.lock();
         let is_below_mark_limit = damaged_shards.len() < DAMAGED_SHARDS_MAX;
@@ -455,8 +455,8 @@ impl Index {
 }
 
 /// Removes an index directory. The directory is renamed first, so that a thread that still uses the
-/// old index cannot write into the new one. Files that cannot be removed stay under the new name,
-/// and the next call tries again.
+/// old index cannot write into the new one. Files that cannot be removed stay in the renamed
+/// directory, and the next call tries again to remove them.
 fn discard_index_dir(dir: &Path) -> io::Result<()> {
     let discard_paths = (1..=DISCARDED_INDEX_DIRS_MAX).map(|number| {
         let mut discard_name = dir.as_os_str().to_owned();

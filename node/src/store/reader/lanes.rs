@@ -1,22 +1,22 @@
-//! Separate queues (lanes) for small and large reads, each with its own thread. The short lane
-//! takes the small reads, and the long lane takes the rest.
+//! Separate queues (lanes) for short and long disk reads, each with its own thread. A read counts
+//! as short or long by its length in bytes.
 //!
-//! A thread completes a batch only when all its reads are done. In a shared queue, small reads
-//! would therefore wait for large ones.
+//! A thread reads in batches, and completes a batch only when all its reads are done. In a shared
+//! queue, short reads would therefore wait for long ones.
 
 use super::ReadJob;
 use crate::store::queue::{JobQueue, PushError};
 use std::sync::Arc;
 
-/// Maximum size of a fetch that uses the short lane. It equals the size up to which the gateway
-/// packs objects into shared stripes, so all reads of packed objects use the short lane.
+/// Maximum length of a fetch (a read of part of a shard) in the short lane. The gateway packs
+/// objects up to this size into shared stripes, so all reads of packed objects use the short lane.
 const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 
 pub(in crate::store) struct ReadLanes<M> {
-    /// Large fetches, verifications of whole shards, and all background jobs. This lane's thread
+    /// Long fetches, verifications of whole shards, and all background jobs. This lane's thread
     /// takes smaller batches while the short lane is busy.
     pub(in crate::store) long_lane: Arc<JobQueue<ReadJob<M>>>,
-    /// Small foreground fetches.
+    /// Short foreground fetches.
     pub(in crate::store) short_lane: Arc<JobQueue<ReadJob<M>>>,
 }
 

@@ -47,34 +47,35 @@ use tenfour_types::shard_service::{ShardChecksums, ShardError};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Maximum batch size for large reads while the separate queue for small reads is busy. It keeps
-/// small reads from waiting behind many large ones in the device's own queue.
+/// Maximum batch size for long reads while the separate queue for short reads is busy (see
+/// `lanes.rs`). It keeps short reads from waiting behind many long ones in the device's own queue.
 const CONTENDED_BATCH_JOBS_MAX: usize = 2;
-/// How long `CONTENDED_BATCH_JOBS_MAX` applies after the most recent small read.
+/// How long `CONTENDED_BATCH_JOBS_MAX` applies after the most recent short read.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of queued verifications.
 const PENDING_VERIFICATIONS_MAX: usize = 4096;
 /// Number of failed reads after which a shard copy counts as unreadable.
 const READ_ATTEMPTS_MAX: usize = 3;
 
-/// Returns the buffer size needed to fetch `bytes` bytes. The buffer holds the record's header
-/// block, then the requested range aligned to `BLOCK_BYTES`.
+/// Returns the buffer size needed for a fetch of length `bytes`. The buffer holds the record's
+/// header block, followed by the requested range widened to multiples of `BLOCK_BYTES`.
 pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
 
-/// Blocks of a shard, verified unless the fetch set `skip_verification`.
+/// The CRC blocks that a fetch returns. They have been verified unless the fetch set
+/// `skip_verification`.
 pub struct FetchedBlocks<M> {
     /// The caller's buffer.
     pub buffer: M,
-    /// Position of the requested bytes in `memory`.
+    /// Position of the requested bytes in `buffer`.
     pub buffer_range: Range<usize>,
     /// The shard's length and the checksums of its blocks.
     pub checksums: ShardChecksums,
 }
 
-/// Receives the outcome of a fetch. The callback runs once, on a storage thread, so it must only
-/// forward the outcome.
+/// Receives the outcome of a fetch. The callback runs once, on a storage thread. It must only pass
+/// the outcome on, so that it does not hold up that thread.
 pub type FetchCallback<M> = Box<dyn FnOnce(Result<FetchedBlocks<M>, (M, ShardError)>) + Send>;
 /// Like [`FetchCallback`], for the verification of a whole copy.
 pub type VerifyCallback = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
@@ -92,7 +93,7 @@ pub struct FetchRange {
 pub(super) enum ReadJob<M> {
     Fetch {
         request: FetchRange,
-        /// Whether to skip the block CRCs, because the caller verifies them.
+        /// If set, the reader does not verify the data's CRCs, because the caller does.
         skip_verification: bool,
         buffer: M,
         callback: FetchCallback<M>,
@@ -128,11 +129,11 @@ struct PendingFetch<F, M> {
     row: IndexRow,
     file: Arc<F>,
     segment_generation_id: u64,
-    /// Position of the requested payload bytes in `memory`.
+    /// Position of the requested payload bytes in `buffer`.
     buffer_range: Range<usize>,
-    /// File offset and buffer range of the second read. The first read covers the header block, and
-    /// the second covers the requested data. `None` if the data is so close to the header that one
-    /// read covers both.
+    /// A fetch needs up to two disk reads. The first covers the header block, and the second covers
+    /// the requested data. This is the second read's file offset and buffer range. `None` if the
+    /// data is so close to the header that the first read covers both.
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
     read_result: io::Result<()>,
@@ -267,8 +268,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 buffer_range: fetch.buffer_range,
                 checksums,
             })),
-            // Mark the copy as damaged only if it was not moved or deleted between the lookup and
-            // the read.
+            // The index still points to the record that was read, so the error was not caused by a
+            // concurrent move or delete. Only then may the copy be marked as damaged.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::DiskIo) {
                     tracing::warn!(
@@ -328,8 +329,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             .shared
             .is_current_generation(row.segment_number, *segment_generation_id)
         {
-            // The segment file was reused during the read, so the data after the header may belong
-            // to other records.
+            // The segment file was recycled during the read, so the data after the header may
+            // belong to other records.
             return Err(ShardError::Damaged);
         }
         Ok(checksums)
@@ -351,8 +352,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    /// Verifies a record at its currently indexed location, retrying after I/O errors. Sets or
-    /// clears the shard's damage mark accordingly.
+    /// Verifies the record that the index currently lists for the shard, retrying after I/O errors.
+    /// Marks the shard as damaged if the record is bad, and clears that mark if it is intact.
     fn verify_at_current_location(
         &mut self,
         key: &ShardKey,
@@ -543,8 +544,8 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
     }
 }
 
-/// Checks that the record's stamp, header and checksum table all belong to the expected copy, and
-/// returns the checksums.
+/// Checks that the record's stamp, shard header and CRC table all belong to the expected copy, and
+/// returns the CRCs.
 fn check_header(
     buffer: &[u8],
     request: &FetchRange,

@@ -1,10 +1,11 @@
 //! Decides when read failures take a disk out of service.
 //!
-//! A copy is a shard as stored on this disk. A single unreadable copy indicates a bad sector, and
+//! A *copy* is a shard as stored on this disk. A single unreadable copy indicates a bad sector, and
 //! the shard is rebuilt elsewhere on the same disk.
 //!
-//! Several unreadable copies within a day indicate a failing disk, which would also lose whatever
-//! is rebuilt on it. Each copy counts once, however often its read is retried.
+//! Several unreadable copies within a day indicate a failing disk. Rebuilding shards on such a disk
+//! is pointless, because it would lose them again. Each copy counts once, however often its read is
+//! retried.
 
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 const UNREADABLE_COPIES_MAX: usize = 8;
 const FAILURE_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
-/// Segment, offset and detection time of each unreadable copy.
+/// Segment number, offset in the segment, and detection time of each unreadable copy.
 #[derive(Default)]
 pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 

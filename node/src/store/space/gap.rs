@@ -2,7 +2,8 @@
 //! has not scanned yet. A segment's `order` is its position in the log.
 //!
 //! Invariant: a segment in the gap is not recycled until a checkpoint records that it is indexed.
-//! Until then its live records are not counted, so it looks empty even if it is not.
+//! An unscanned segment's live records are not counted, so the segment looks empty even if it is
+//! not.
 
 use super::{Segment, SpaceState};
 use crate::store::index::UnindexedRange;
@@ -69,7 +70,7 @@ impl<F> SpaceState<F> {
         (self.checkpointed_order, self.checkpointed_gap) = (0, None);
     }
 
-    /// Returns the gap and its segments, in write order.
+    /// Returns the gap and the headers of its segments, in write order.
     pub(in crate::store) fn unindexed_segments(
         &self,
     ) -> Option<(UnindexedRange, Vec<SegmentHeader>)> {
@@ -108,7 +109,7 @@ mod tests {
             });
         }
         let (end_offset, limit_offset) = (FIRST_RECORD_OFFSET + 4096, 8 << 20);
-        // The last segment is preallocated.
+        // Segment 4 is active. Segment 5 is preallocated and unused.
         state.active_head = Some(WriteHead {
             segment_number: 4,
             file: Arc::new(()),

@@ -4,8 +4,8 @@
 //! Records are appended to the *active* segment. A segment is *sealed* once the next one becomes
 //! active.
 //!
-//! This module is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
-//! records.
+//! This module does no I/O. The `maintenance` module writes zeroes and segment headers, and the
+//! `appender` module writes records.
 //!
 //! Invariant: records are placed only in space that is already allocated to the segment file, so
 //! record writes cannot fail with `ENOSPC`. While the average record is small, that space is also
@@ -28,7 +28,7 @@ pub(super) struct SpaceAccounting<F> {
     state: Mutex<SpaceState<F>>,
     /// Signalled when the maintenance thread has work.
     pub(super) maintenance_wakeup: Condvar,
-    /// Signalled when space is ready, or is known to have run out.
+    /// Signalled when space becomes ready for records, or when the disk is found to be full.
     pub(super) space_ready: Condvar,
     /// Signalled to wake the compactor early.
     pub(super) compactor_wakeup: Condvar,
@@ -43,15 +43,16 @@ pub(super) struct SpaceAccounting<F> {
     pub(super) dead_bytes: AtomicU64,
 }
 
-/// The purpose of an allocation. A few spare segments are reserved for tombstones and compaction,
-/// and new shards may not use them. Otherwise a full disk could never be emptied.
+/// The kind of record that space is allocated for. A few spare segments are reserved for tombstones
+/// and compaction, and new shards may not use them. Without that reserve, nothing could be deleted
+/// from a full disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AllocationPurpose {
     Shard,
     Tombstone,
     MovedShard,
-    /// A tombstone that compaction writes. It either deletes the old copy of a moved record, or is
-    /// an existing tombstone that is being moved.
+    /// A tombstone that compaction writes. Compaction writes one to delete the old copy of a moved
+    /// shard, and also moves existing tombstones.
     MovedTombstone,
 }
 
@@ -65,8 +66,8 @@ pub(super) enum AllocationOutcome<F> {
     /// The active segment is full and the next one is ready. The caller must flush, call
     /// [`SpaceAccounting::roll_segment`] and retry.
     NextSegment,
-    /// The space is being zeroed. The caller must flush, call [`SpaceAccounting::wait_for_space`]
-    /// and retry.
+    /// The maintenance thread is still preparing the space. The caller must flush, call
+    /// [`SpaceAccounting::wait_for_space`] and retry.
     Pending,
     Full,
 }
@@ -85,14 +86,14 @@ impl<F> SpaceAccounting<F> {
             dead_bytes: AtomicU64::new(0),
         };
         // The real number of free segments is not known yet. Start with a count that is just high
-        // enough to allow tombstones in the active segment. Otherwise, on a full disk, that segment
-        // would never be sealed and compacted.
+        // enough to let tombstones be appended to the active segment. Otherwise, on a full disk,
+        // that segment would never fill up, and so never be sealed and compacted.
         space.lock().free_segment_count =
             space.segments_to_leave_free(AllocationPurpose::Tombstone);
         space
     }
 
-    /// Returns the maximum number of segments.
+    /// Returns the number of segments that fit in `capacity_bytes`.
     pub(super) fn segments_max(&self) -> u64 {
         self.capacity_bytes / u64::from(self.segment_bytes)
     }

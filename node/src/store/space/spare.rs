@@ -1,16 +1,17 @@
 //! Counts free segments, and sizes the reserve of *spare* segments that only tombstones and
 //! compaction may use.
 //!
-//! Invariant: one whole segment always remains for compaction to move records into, however much
-//! space shards and tombstones have used.
+//! Invariant: shards and tombstones always leave one whole segment free, so that compaction has
+//! somewhere to move records.
 
 use super::{AllocationPurpose, SpaceAccounting, SpaceState};
 
-/// A small disk reserves one spare segment for every this many segments. The reserve is capped by
-/// the formula for `LARGE_DISK_SPARE_DIVISOR`.
+/// A small disk reserves one spare segment for every this many segments, but never more than the
+/// rule for large disks (`LARGE_DISK_SPARE_DIVISOR`) gives.
 const SMALL_DISK_SPARE_DIVISOR: u64 = 8;
-/// A large disk reserves two spare segments, plus one for every this many segments. That holds the
-/// tombstones for a tenth of the disk's shards, even if all shards have the minimum size.
+/// A large disk reserves two spare segments, plus one for every this many segments. This reserve
+/// can hold the tombstones for a tenth of the disk's shards, even if all shards have the minimum
+/// size.
 const LARGE_DISK_SPARE_DIVISOR: u64 = 512;
 
 impl<F> SpaceAccounting<F> {
@@ -37,9 +38,9 @@ impl<F> SpaceAccounting<F> {
 
     /// Returns how many segments must remain free after an allocation with this purpose.
     ///
-    /// If there are at least two spares, tombstones leave the last one to compaction. Each
-    /// tombstone record takes a whole block, so they could otherwise fill it, and no space could be
-    /// reclaimed.
+    /// If there are at least two spare segments, tombstones must leave one of them to compaction.
+    /// Each tombstone record takes a whole block, so tombstones could otherwise fill all spare
+    /// segments. Compaction could then reclaim no space.
     pub(in crate::store) fn segments_to_leave_free(&self, purpose: AllocationPurpose) -> u64 {
         match purpose {
             AllocationPurpose::Shard => self.spare_segment_count(),
@@ -74,8 +75,8 @@ impl<F> SpaceState<F> {
     /// Raises `free_segment_count` if more segments have become free.
     ///
     /// This never lowers the count, so that writes to the active segment continue while the index
-    /// temporarily uses extra disk space. Counting is slow with many segments, so it is skipped
-    /// once all spares are free.
+    /// temporarily uses extra disk space. Counting is slow with many segments, so it is skipped if
+    /// the count already covers all spare segments.
     pub(in crate::store) fn raise_free_segment_count(&mut self, space: &SpaceAccounting<F>) {
         if self.free_segment_count < space.spare_segment_count() {
             self.free_segment_count = self.free_segment_count.max(self.count_free_segments(space));

@@ -1,7 +1,7 @@
-//! Lock-protected bookkeeping of a disk's segments.
+//! Lock-protected bookkeeping of the segment files that make up a disk's log.
 //!
-//! Segment files are reused. Each use is a *generation*. It has a random `generation_id`, and an
-//! `order` that gives its position in the log.
+//! Segment files are reused (recycled). Each use is a *generation*. A generation has a random
+//! `generation_id`, and an `order` that gives its position in the log.
 //!
 //! Records are appended to the *active* segment, while the *next* segment is prepared in advance.
 //! Each of the two has a write position, called its *head*.
@@ -22,23 +22,23 @@ pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
 /// amount grows with the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// The maintenance thread treats only the first half of the zero-ahead range as urgent. A compaction
-// batch larger than that half could wait for space forever.
+// The maintenance thread gives priority only to the first half of the space to be zeroed in
+// advance. A compaction batch larger than that half could wait for space forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
 /// Once the mean record size reaches this value, new space is allocated but not zeroed.
 ///
-/// With zeroing, every byte is written twice, but a flush needs no file system journal commit. For
-/// large records, the journal commit is cheaper than the zeroing.
+/// Zeroing in advance writes every byte twice, but saves a file system journal commit on each
+/// flush. For large records, the journal commit is cheaper than the zeroing.
 const LARGE_RECORD_BYTES: u32 = 256 << 10;
 /// Mean record size below which zeroing resumes. It is lower than `LARGE_RECORD_BYTES`, so that a
 /// mixed load does not keep switching between the two modes.
 const SMALL_RECORD_BYTES: u32 = 16 << 10;
 /// How much space is allocated in advance while records are large.
 const ALLOCATE_AHEAD_BYTES: u32 = 8 << 20;
-/// Maximum number of cached segment files. The least recently opened is evicted first.
+/// Maximum number of segment files kept open. The one that was opened first is evicted first.
 const OPEN_FILES_MAX: usize = 64;
 
 pub(in crate::store) struct SpaceState<F> {
@@ -50,7 +50,7 @@ pub(in crate::store) struct SpaceState<F> {
     /// Free segments that were truncated to their headers. Reusing one takes as much space as a new
     /// file.
     pub(in crate::store) truncated_segments: BTreeSet<u32>,
-    /// Live records and live bytes over all segments.
+    /// Number of live records and their total size in bytes, over all segments.
     pub(super) live_records_and_bytes: (u64, u64),
     pub(in crate::store) active_head: Option<WriteHead<F>>,
     pub(in crate::store) next_head: Option<WriteHead<F>>,
@@ -65,25 +65,26 @@ pub(in crate::store) struct SpaceState<F> {
     /// Disk usage of the shard index when it was last complete. A rebuild needs this much space.
     /// `None` if the index has been incomplete since startup.
     pub(in crate::store) complete_index_bytes: Option<u64>,
-    /// Whether tombstones or moved records are waiting for one of the spare segments reserved for
-    /// them.
+    /// Whether tombstones or moved records are waiting for a spare segment. A few free segments are
+    /// reserved as spares for those two kinds of record.
     pub(in crate::store) needs_spare_segment: bool,
     pub(in crate::store) is_stopping: bool,
     /// Whether an append is in progress. Initially true, because the appender starts by erasing any
     /// partly written records that recovery found.
     pub(in crate::store) is_appending: bool,
-    /// The index is being replaced for a rebuild, so nothing may be appended.
+    /// Whether the index is being replaced at the start of a rebuild. Nothing may be appended
+    /// during that time.
     pub(in crate::store) is_rebuilding: bool,
     pub(in crate::store) pending_checkpoint: Option<FrozenRows>,
-    /// The checkpoint is waiting for free disk space.
+    /// Whether the checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
     /// The `order` of the segment that was active at the last checkpoint. All records in earlier
     /// segments are durably indexed, except for those in `checkpointed_gap`.
     pub(in crate::store) checkpointed_order: u64,
     /// The part of the log that an index rebuild has not scanned yet.
     pub(in crate::store) gap: Option<UnindexedRange>,
-    /// The gap as of the last checkpoint. Anything that the scan has indexed since would be missing
-    /// again after a crash.
+    /// The value of `gap` at the last checkpoint. After a crash, the index would lack everything in
+    /// this range, including what the rebuild has scanned since.
     pub(in crate::store) checkpointed_gap: Option<UnindexedRange>,
     pub(in crate::store) next_sequence: u64,
     /// The `order` to assign to the next segment generation. Incremented only once that
@@ -98,7 +99,7 @@ pub(in crate::store) struct SpaceState<F> {
     /// Whether recent records were large. If so, new space is allocated without writing zeroes to
     /// it.
     pub(in crate::store) has_large_records: bool,
-    /// Whether some of the space ahead of the write positions was allocated but not zeroed.
+    /// Whether some of the space ahead of the heads was allocated but not zeroed.
     pub(in crate::store) has_unzeroed_space: bool,
     pub(super) open_files: HashMap<u32, Arc<F>>,
     pub(super) open_file_eviction_queue: VecDeque<u32>,
@@ -133,23 +134,22 @@ pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) file: Arc<F>,
     /// Offset of the next record.
     pub(in crate::store) end_offset: u32,
-    /// End of the space that is ready for records. That space has been zeroed and flushed. While
-    /// records are large, it has only been allocated.
+    /// End of the space that is ready for records. Ready means zeroed and flushed while records are
+    /// small, and merely allocated while they are large.
     pub(in crate::store) ready_end_offset: u32,
     /// End of the usable space. Less than the segment length if the disk ran out of space.
     pub(in crate::store) limit_offset: u32,
 }
 
 impl<F> WriteHead<F> {
-    /// Returns the size of the tombstone reserve at the end of the segment. Until a next segment is
-    /// ready, only tombstones may use that space.
+    /// Returns how much space at the end of the segment is reserved for tombstones. Other records
+    /// may use that space only once a next segment is ready.
     pub(super) fn tombstone_reserve_bytes(&self) -> u32 {
         self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
     /// Returns whether the next segment should be prepared, assuming that `bytes` more are
-    /// appended. This becomes true early, before any write would reach the tombstone reserve and
-    /// have to wait.
+    /// appended. This becomes true early enough that no write has to wait at the tombstone reserve.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
         let remaining_bytes = self
             .limit_offset
@@ -165,7 +165,7 @@ pub(super) enum AppendLocation {
     ActiveSegment,
     NextSegment,
     NotReady,
-    /// A new segment is needed, and it may be one of the reserved spares.
+    /// A new segment is needed, and this record is allowed to use a spare segment.
     SpareSegment,
     Full,
 }
@@ -257,8 +257,8 @@ impl<F> SpaceState<F> {
             {
                 AppendLocation::Full
             }
-            // Switch segments even if this is a tombstone that may not use the next segment.
-            // Compaction can process the current segment only once it is no longer active.
+            // Switch segments even for a tombstone that will not be allowed into the next segment.
+            // Compaction cannot process the current segment while it is active.
             (_, Some(_)) => AppendLocation::NextSegment,
             (Some(head), None) if is_tombstone && record_fits(head, 0) => {
                 active_segment_if_ready(head)
@@ -297,9 +297,9 @@ impl<F> SpaceState<F> {
         }
     }
 
-    /// Returns how many bytes to zero ahead. The amount grows with the data on the disk. Zeroing
-    /// the maximum on a new disk would delay its first write, and slow down other disks that share
-    /// its physical device.
+    /// Returns how many bytes to zero ahead of the head. The amount grows with the data on the
+    /// disk. On a new disk, zeroing the maximum would delay the first write. It would also slow
+    /// down other disks on the same physical device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
@@ -319,7 +319,8 @@ impl<F> SpaceState<F> {
             .next_power_of_two()
     }
 
-    /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
+    /// Returns whether appending `bytes` more gives the maintenance thread work, either zeroing
+    /// space or preparing the next segment.
     pub(super) fn needs_maintenance(&self, bytes: u32) -> bool {
         if self.has_unzeroed_space && !self.has_large_records {
             return true;
@@ -336,7 +337,8 @@ impl<F> SpaceState<F> {
         })
     }
 
-    /// Whether some segment without live records needs only a checkpoint before it can be recycled.
+    /// Returns whether a segment without live records is waiting only for a checkpoint before it
+    /// can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
         let active_segment_order = self.log_end_position().order;
         let needs_checkpoint = |segment: &Segment| {
@@ -423,8 +425,8 @@ impl<F> SpaceState<F> {
         }
     }
 
-    /// Adds a row's record to the live counts, or subtracts it. Ignores a row that points into an
-    /// earlier generation of its segment. An old index may still have such rows.
+    /// Adds the record of an index row to the live counts, or subtracts it. Ignores a row that
+    /// points into an earlier generation of its segment. An old index may still have such rows.
     pub(in crate::store) fn update_live_stats(&mut self, row: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(row.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&row.segment_number);
@@ -466,8 +468,8 @@ impl<F> SpaceState<F> {
     /// Returns the metadata for the next checkpoint, with a summary of each dirty segment. Marks
     /// those segments as clean.
     ///
-    /// A summary's `generations_referenced_by_tombstones` omits generations that have since been
-    /// recycled.
+    /// A summary's `generations_referenced_by_tombstones` omits generations whose segment has since
+    /// been recycled.
     pub(in crate::store) fn take_checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty_segments = std::mem::take(&mut self.dirty_segments);
         let summarise = |segment: &Segment| SegmentSummary {
@@ -516,7 +518,7 @@ impl<F> SpaceState<F> {
 
     /// Returns the segments that can be recycled. Such a segment:
     /// - has no live records,
-    /// - has no tombstone that refers to another segment's current generation,
+    /// - has no tombstone for a record that still exists in another segment,
     /// - precedes the checkpoint, or was prepared before the last restart and never used, and
     /// - is indexed. An unindexed segment only appears to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {

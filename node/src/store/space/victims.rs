@@ -1,8 +1,9 @@
-//! Selects the segments to compact (the victims).
+//! Selects the segments to compact (the victims). Compaction moves their live records into new
+//! segments, and so reclaims their *dead* bytes, which belong to no live record.
 //!
 //! Invariant: compacting the victims reduces the number of segments in use, so compaction
-//! terminates. The selection allows for the space that is wasted at the end of each new segment
-//! when the next record does not fit. The invariant therefore holds for any record size.
+//! terminates. This holds for any record size, because the selection allows for the space that is
+//! wasted when a record does not fit at the end of a new segment.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, SpaceAccounting, SpaceState};
@@ -25,15 +26,15 @@ impl<F> SpaceAccounting<F> {
         ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
-    /// Returns the number of shards tombstoned per flush. The limit keeps a batch small relative to
-    /// the space reserved for tombstones.
+    /// Returns the maximum number of shards to tombstone per flush. The limit keeps a batch small
+    /// relative to the space reserved for tombstones.
     pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
         (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX)
             * TOMBSTONES_PER_RECORD_MAX
     }
 
-    /// Caches the number of bytes that are not part of a live record (dead bytes), so that it can
-    /// be read without the lock.
+    /// Caches the total of dead bytes in `self.dead_bytes`, so that it can be read without the
+    /// lock.
     pub(in crate::store) fn publish_dead_bytes(&self, state: &SpaceState<F>) {
         self.dead_bytes
             .store(state.dead_bytes(self), Ordering::Relaxed);
@@ -48,8 +49,8 @@ impl<F> SpaceState<F> {
     /// Returns the segments to compact.
     ///
     /// A segment qualifies if at least half of its bytes are dead. On a nearly full disk, a
-    /// sixteenth is enough. `is_eligible` can exclude segments. It is called with a segment's
-    /// generation id and live record count.
+    /// sixteenth is enough. `is_eligible` receives a segment's generation id and live record count,
+    /// and returns false to exclude the segment.
     pub(in crate::store) fn select_victims(
         &self,
         space: &SpaceAccounting<F>,
@@ -114,8 +115,8 @@ impl<F> SpaceState<F> {
     }
 }
 
-/// Returns an upper bound on the size of a segment's longest record. The bound relies on each of
-/// the other records taking at least one block.
+/// Returns an upper bound on the size of a segment's longest live record. The bound assumes that
+/// every other live record has the minimum size of one block.
 fn longest_record_upper_bound(live_stats: LiveStats) -> u64 {
     let other_records_bytes = live_stats.record_count.saturating_sub(1) * BLOCK_BYTES as u64;
     live_stats

@@ -83,10 +83,10 @@ impl TestCluster {
             if stored_copies == referenced_copies {
                 return;
             }
-            // A slot is one shard position of a placement group. While a slot is moving to another
-            // disk, its shards may not have arrived yet. So check for lost copies only if no slot
-            // is moving. The map epoch must also be unchanged, because the balancer may have
-            // started new moves.
+            // Check for lost copies only while the placement is stable. A slot (one shard position
+            // of a placement group) may be moving to a disk that has not received its shards yet.
+            // The map epoch must also be unchanged, because the balancer may have started new
+            // moves.
             let no_slot_is_moving = initial_map
                 .groups
                 .iter()
@@ -179,9 +179,9 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             cluster.put_object(object_number, shard_bytes).await;
         }
         let collectors = cluster.start_collectors();
-        // Create two unreferenced copies. One belongs to an open stripe, which means that its id is
-        // allocated and it may still be committed. The other is a surplus copy of a committed
-        // stripe's shard, such as a hedged write leaves behind.
+        // Create two unreferenced copies. One belongs to an open stripe, which has an id and may
+        // still be committed. The other is a surplus copy of a committed stripe's shard, like those
+        // that hedged writes leave behind.
         let open_stripe = cluster
             .writer_lease
             .allocate_stripe(tenfour_types::MetaGroupId(1));
@@ -265,9 +265,9 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
         cluster.wait_for_stripe_removal(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
-        // Mark node 7 out and then up, which moves its placement group slots away and back. Once
-        // its shards are rebuilt elsewhere, its old copies are collected. The node is therefore
-        // empty when the slots return.
+        // Mark node 7 `Out` and then `Up`, which moves its shards to other nodes and back. Its old
+        // copies are collected once they are rebuilt elsewhere. The node is therefore empty when
+        // the shards start to return.
         for state in [NodeState::Out, NodeState::Up] {
             let set_node_state = ClusterCommand::SetNodeState {
                 node: NodeId(7),
@@ -305,9 +305,8 @@ fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
             ClusterResponse::StateMark(Some(mark)) => mark,
             other => panic!("{other:?}"),
         };
-        // Simulate a metadata service that was wiped or restored. Such a service lacks some
-        // objects, and has a different state mark. The state mark is a random id that changes on
-        // every wipe or restore.
+        // The metadata service has a *state mark*, a random id that changes whenever the service is
+        // wiped or restored. Simulate that by changing the mark and then deleting some objects.
         let replace_state_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
                 expected_mark: Some(old_mark.id),

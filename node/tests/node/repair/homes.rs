@@ -1,8 +1,8 @@
-//! Tests that repair restores every shard to its home disk. A stripe's placement group assigns one
-//! home disk to each shard index.
+//! Tests that repair restores every shard to its *home disk*, the disk that the stripe's placement
+//! group assigns to it.
 //!
-//! A shard that is stored on any other disk is displaced. The stripe's metadata row records its
-//! actual location as an override.
+//! A shard that is stored on any other disk is *displaced*. The stripe's metadata row then has an
+//! *override*, which records the shard's actual disk.
 
 use super::*;
 use std::path::Path;
@@ -43,7 +43,7 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
             "every stripe must report one missing shard"
         );
 
-        // The first repair task is stopped early; the second must finish the work.
+        // Stop the first repair task early. The second task must finish the work.
         let first_repair = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
@@ -206,8 +206,8 @@ fn repair_reads_out_of_service_disks_as_last_resort() {
     });
 }
 
-/// Deletes two shards of a stripe from one disk, and checks that repair rebuilds both while reading
-/// the ten source shards only once.
+/// Deletes two shards of one stripe that are stored on the same disk. Checks that repair rebuilds
+/// both from a single read of the ten source shards.
 async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &TestCluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let find_colocated_pair = |row: StripeRow| {
@@ -328,8 +328,8 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run_over_shm(async |provider| {
         let mut cluster = TestCluster::start(provider).await;
         // In each stripe, store one parity shard that has wrong contents but valid checksums.
-        // Repair picks different source shards for each stripe, so it reads the wrong shard for
-        // most stripes.
+        // Repair picks different source shards for each stripe. For most stripes, its sources
+        // include that parity shard.
         for object_number in 0..5 {
             cluster
                 .put_object_with_modified_shards(object_number, 4032, |shards| {
@@ -367,9 +367,9 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
     });
 }
 
-/// A stripe loses a data shard and a parity shard. The parity shard had been stored with wrong
-/// contents, so no rebuilt shard can match its digest. That must not block the repair of the data
-/// shard.
+/// A stripe loses a data shard and a parity shard. The parity shard was stored with wrong contents,
+/// so a correct rebuild can never match its recorded digest. That must not block the repair of the
+/// data shard.
 #[test]
 fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     run_over_shm(async |provider| {
@@ -418,8 +418,8 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
     });
 }
 
-/// Flips one bit in each aligned occurrence of the 64-byte `pattern` in a disk's segment files.
-/// Returns the number of occurrences.
+/// Searches a disk's segment files for the 64-byte `pattern` at offsets that are multiples of 64.
+/// Flips one bit in each occurrence, and returns the number of occurrences.
 fn corrupt_matching_bytes(dir: &Path, pattern: &[u8]) -> usize {
     let mut occurrence_count = 0;
     for path in std::fs::read_dir(dir)
@@ -514,7 +514,7 @@ fn corrupt_shard_is_rebuilt_on_same_disk() {
 }
 
 /// Repair normally verifies only the reconstructed shard against its digest. If that check fails,
-/// repair verifies the ten source shards, and also rebuilds the corrupt one.
+/// repair verifies the ten source shards. It then also rebuilds the source shard that is corrupt.
 #[test]
 fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
     const STRIPE_COUNT: u64 = 8;
@@ -567,8 +567,8 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        // Repair reads a different 10 of the 13 surviving shards for each stripe, so it reads most
-        // of the corrupt shards.
+        // For each stripe, repair picks a different 10 of the 13 surviving shards. It therefore
+        // comes across most of the corrupt shards, and must rebuild at least one.
         while repairs
             .iter()
             .map(|repair| repair.progress().shards_rebuilt)

@@ -1,8 +1,8 @@
 //! Tests of repair, scrub and garbage collection. They run 14 nodes in one process, with the real
 //! transport, disks and metadata service.
 //!
-//! A stripe's placement group assigns a home disk to each shard. If a shard is stored on another
-//! disk, the stripe's metadata row records that location as an override.
+//! A stripe's placement group assigns a *home disk* to each shard. If a shard is stored on another
+//! disk, the stripe's metadata row has an *override*, which records that disk.
 
 mod garbage;
 mod hangs;
@@ -490,8 +490,8 @@ impl TestCluster {
         rows
     }
 
-    /// Waits until no stripe has an override and no slot is moving to another disk. A slot is one
-    /// shard position of a placement group. Then verifies every shard on its home disk.
+    /// Waits until no stripe has an override and no slot (one shard position of a placement group)
+    /// is moving to another disk. Then verifies every shard on its home disk.
     ///
     /// Each check uses one snapshot of the cluster map, because rebalancing may move more slots at
     /// any time.

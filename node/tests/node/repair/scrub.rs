@@ -81,7 +81,8 @@ async fn damage_shards(cluster: &TestCluster) -> BTreeMap<u32, u64> {
     }
     damaged_count_by_node.insert(1, corrupt_records.len() as u64);
 
-    // Node 2: simulate a misdirected write, and a lost write that leaves the old sector contents.
+    // Node 2: simulate a misdirected write. Also simulate a lost write, which leaves a sector's old
+    // contents in place.
     let node_records = records_on_node(2);
     let misdirected_block = std::fs::read(&node_records[0].segment_path).unwrap()
         [node_records[0].file_offset as usize..][..4096]

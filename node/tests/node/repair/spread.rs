@@ -1,8 +1,8 @@
 //! Tests that shards which cannot return to their assigned disks are spread over other nodes.
-//! Otherwise one node failure could lose several shards of a stripe.
+//! Otherwise a single node failure could destroy several shards of a stripe.
 //!
-//! A stripe's node tolerance is the number of further node failures that it survives. An override
-//! is the recorded location of a shard that is not on its assigned disk.
+//! A stripe's *node tolerance* is the number of further node failures that it can survive. An
+//! *override* records the location of a shard that is not on its assigned disk.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -129,11 +129,9 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
     });
 }
 
-/// A slot is one shard position of a placement group.
-///
-/// While node A is down, its shard is stored on node B. B then holds two shards of the stripe.
-/// Next, the slot of a third shard is moved to B. That move must not complete until A's shard has
-/// returned to A.
+/// While node A is down, its shard is stored on node B, which then holds two shards of the stripe.
+/// Next, a third shard's slot (its position in the placement group) is moved to B. That move must
+/// not complete until A's shard has returned to A.
 #[test]
 fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
     run_over_shm(async |provider| {

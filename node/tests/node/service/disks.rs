@@ -39,8 +39,8 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(client.store_shard(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
-        // The disk store pre-zeroes space in the background. Wait until it has finished, so that
-        // the injected failure hits the flush of the next shard.
+        // The disk store zeroes and flushes space in the background. Wait until it has finished, so
+        // that the injected failure hits the next shard's flush.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
             flushes_before_failure: Some(0),
@@ -555,8 +555,8 @@ fn locked_disk_is_served_once_unlocked() {
             ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        // Hold the disk's lock, as a killed node process does if hung I/O on another disk keeps it
-        // from exiting.
+        // Hold the disk's lock, to simulate an old node process that was killed but cannot exit.
+        // That happens if its I/O on another disk hangs.
         let superblock_file = std::fs::File::open(locked_dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
         superblock_file.lock().unwrap();
         let node = Node::start(config).await.unwrap();

@@ -1,8 +1,9 @@
 //! Tests of a storage node's shard service, with real disks and the real `shm` and `tcp`
 //! transports.
 //!
-//! A grant gives the peer RDMA write access to a buffer. A staging slot is a buffer on the node
-//! into which a client writes one shard record (a header and the payload).
+//! To store a shard, a client writes its record (header and payload) into a *staging slot*, which
+//! is a buffer on the node. A *grant* gives the other end of a connection RDMA write access to a
+//! buffer.
 
 mod backups;
 mod disks;
@@ -169,7 +170,7 @@ impl TestClient {
     }
 
     /// Writes to one of the node's staging slots, without waiting for the response. `fill_buffer`
-    /// produces the data and returns its length.
+    /// puts the data into the buffer and returns its length.
     async fn write_to_staging_slot(
         &self,
         slot_index: u16,

@@ -1,5 +1,5 @@
 //! Tests that the node serves only peers that belong to the cluster, follow the protocol and have a
-//! recent enough cluster map.
+//! recent enough cluster map. The map's *epoch* is its version number.
 
 use super::*;
 use std::sync::Arc;
@@ -217,8 +217,8 @@ fn handshake_with_wrong_cluster_or_node_id_is_rejected() {
 fn disconnected_clients_leak_no_staging_slots() {
     run_over_each_provider(async |provider| {
         let fixture = NodeFixture::start(provider).await;
-        // Each client takes 16 staging slots (buffers for incoming shards). The node has only 30
-        // MiB for such slots. If a disconnected client's slots leaked, the next client would get
+        // Each client gets 16 staging slots, which are buffers for incoming shards. The node has
+        // only 30 MiB for them. If a disconnected client's slots leaked, the next client would get
         // fewer than 16.
         for round in 0..12_u64 {
             let client = loop {

@@ -1,6 +1,8 @@
-//! Tests that a disk keeps serving requests during a backfill, which rebuilds its shard index in
-//! the background. The disk accepts writes and returns the shards indexed so far. It never reports
-//! an unindexed shard as missing.
+//! Tests that a disk keeps serving requests while its shard index is rebuilt in the background.
+//! That rebuild is also called a *backfill*.
+//!
+//! During the rebuild, the disk accepts writes and serves the shards indexed so far. It never
+//! reports an unindexed shard as missing.
 
 use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::damaged::{retry_until_rebuilt, retry_while_overloaded};
@@ -281,8 +283,8 @@ fn unindexed_segment_is_not_reused() {
 
 #[test]
 fn space_is_reserved_for_rebuilding_a_lost_index() {
-    // Until the index is rebuilt, the disk store reserves space for it. The reservation is 1/64 of
-    // the size of the unindexed segments.
+    // Until the index is rebuilt, the disk store reserves space for it. It reserves 1/64 of the
+    // total size of the unindexed segments.
     let (segment_bytes, spare_segment_count) = (64 << 10, 3);
     let (mut fixture, disk_settings) =
         (DiskFixture::new(), test_disk_settings(segment_bytes, 1000));

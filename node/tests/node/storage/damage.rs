@@ -2,7 +2,8 @@
 //! hits.
 //!
 //! Each shard is stored as one record in a segment file. A segment with an unusable header is
-//! *quarantined*: its file is renamed and kept. A *poisoned* disk has been taken out of service.
+//! *quarantined*, which means that its file is renamed and ignored. A *poisoned* disk has been
+//! taken out of service.
 
 use super::{SEGMENT_BYTES, SMALL_SHARD_BYTES};
 use crate::support::{
@@ -42,8 +43,8 @@ fn flipped_bit_damages_only_its_record() {
             let (disk_store, expected_error) = if should_rebuild_index {
                 drop(disk_store);
                 fixture.cut_power(0, None);
-                // At startup, a record in the last segment that fails verification is treated as a
-                // torn write and dropped.
+                // At startup, a record in the last segment that fails verification is treated as
+                // partly written (torn), and is dropped.
                 (
                     open_disk_store(fixture.disk.clone(), test_disk_settings(SEGMENT_BYTES, 4))
                         .unwrap(),
@@ -146,8 +147,8 @@ fn torn_record_never_replaces_earlier_intact_record() {
 fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
     let shard_bytes = 40_000 / 64 * 64;
     let record_len = record_bytes(shard_bytes);
-    // Test an unreadable block in the second record's payload, and then one in the last record's
-    // header.
+    // Two cases. In the first, a block of the second record's payload is unreadable. In the second,
+    // the last record's header is unreadable.
     for (offset_from_first_record, affected_shard_number, expected_damaged_keys) in [
         (record_len + 8192, 1, vec![shard_key(1, shard_bytes)]),
         (2 * record_len, 2, vec![]),
@@ -388,7 +389,7 @@ fn losing_active_segment_keeps_other_segments_across_reopens() {
     let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(store(&disk_store, 1000, SMALL_SHARD_BYTES), Ok(()));
     drop(disk_store);
-    // Simulate a crash before the next checkpoint of the shard index, by restoring the saved index.
+    // Restore the saved shard index, to simulate a crash before its next checkpoint.
     fixture.cut_power(0, Some(&checkpointed_index_dir));
     let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     assert!(

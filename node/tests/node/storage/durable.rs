@@ -267,8 +267,8 @@ fn recovery_flushes_records_left_in_page_cache() {
         "the test requires that the record was not yet flushed when the process died"
     );
     fixture.disk = disk_after_crash;
-    // Delay flushes. Otherwise a flush for background pre-zeroing could make the record durable
-    // before the power cut, even if recovery did not.
+    // Delay flushes. The disk store zeroes and flushes free space in the background. Without the
+    // delay, such a flush could make the record durable even if recovery did not.
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
@@ -308,8 +308,8 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             panic_on: Some(panicking_operation),
             ..Faults::default()
         });
-        // No caller may be left waiting. The request in progress is dropped when its thread panics,
-        // which closes its result channel. Every other request must get a response.
+        // No caller may be left waiting. The panic drops the request in progress, which closes that
+        // request's result channel. Every other request must get a response.
         let result_receivers: Vec<_> = (1..200)
             .map(|shard_number| match panicking_operation {
                 DiskOp::Read => start_verify(&disk_store, 0, SMALL_SHARD_BYTES),
@@ -328,7 +328,8 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
                 .all(|result| *result != Err(RecvTimeoutError::Timeout)),
             "{panicking_operation:?}"
         );
-        // After a panic the disk also stops serving reads, but slightly later than it is poisoned.
+        // After a panic, the disk also stops serving reads. That happens shortly after it is
+        // poisoned, so poll.
         for _ in 0..500 {
             if fetch_and_check(&disk_store, 0, SMALL_SHARD_BYTES)
                 == Err(ShardError::DiskOutOfService)

@@ -128,7 +128,8 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_shards() {
         &disk_store,
         &present_shard_numbers.iter().copied().collect::<Vec<_>>(),
     );
-    // Reopen the store. Closing it checkpoints the existing rows. The changes below stay in memory.
+    // Reopen the store. Closing it writes the existing rows to a checkpoint, so only the changes
+    // below stay in memory.
     drop(disk_store);
     let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     let (added_shard_numbers, deleted_shard_numbers): (Vec<u64>, Vec<u64>) =
@@ -186,8 +187,8 @@ fn stale_index_does_not_corrupt_shard_count_of_recycled_segment() {
         ),
         Ok(())
     );
-    // Keep writing and deleting until the segments that held the first 40 shards and their
-    // tombstones have been recycled.
+    // Keep writing and deleting, until the store has recycled the segments that held the first 40
+    // shards and their tombstones.
     for round in 1..8 {
         let shard_numbers = round * 100..round * 100 + 40;
         shard_numbers

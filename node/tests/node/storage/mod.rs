@@ -18,7 +18,8 @@ use tenfour_types::shard_service::ShardError;
 const SMALL_SHARD_BYTES: usize = SHARD_BYTES_MIN;
 const SEGMENT_BYTES: u32 = 256 << 10;
 
-/// Stores a shard, retrying while the disk is full. Freed space becomes available within a second.
+/// Stores a shard, retrying while the disk is full. The retries are needed because freed space
+/// takes up to a second to become available.
 fn store_when_space_is_free(disk_store: &TestStore, shard_number: u64) -> Result<(), ShardError> {
     let mut result = store(disk_store, shard_number, SMALL_SHARD_BYTES);
     for _ in 0..30 {

@@ -15,8 +15,8 @@ use tenfour_node::store::DiskSettings;
 use tenfour_types::shard_service::ShardError;
 
 const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES, 40);
-/// Stores shards and deletes some, across several checkpoints. Returns the numbers of the remaining
-/// shards and of the deleted shards.
+/// Stores shards and deletes some of them, reopening the store several times so that the index gets
+/// several checkpoints. Returns the numbers of the remaining shards and of the deleted shards.
 fn populate_disk(fixture: &mut DiskFixture) -> (Vec<u64>, Vec<u64>) {
     let disk_store = create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
     let (mut present_shard_numbers, mut deleted_shard_numbers) = (Vec::new(), Vec::new());
@@ -110,7 +110,7 @@ fn index_damaged_anywhere_is_rebuilt() {
         let relative_path = path.strip_prefix(&intact_index_dir).unwrap().to_owned();
         let file_bytes = path.metadata().unwrap().len();
         // Also corrupt the section count that follows the `TOC!` marker in each fjall table file.
-        // fjall sizes an allocation by that count.
+        // fjall uses that count as an allocation size.
         let toc_marker_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
@@ -151,8 +151,8 @@ fn index_damaged_at_runtime_recovers_automatically() {
     let mut fixture = DiskFixture::new();
     let (mut present_shard_numbers, deleted_shard_numbers) = populate_disk(&mut fixture);
     let disk_store = open_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    // Create state that exists only in memory. Mark one shard as missing, and store another without
-    // a checkpoint.
+    // Create state that exists only in memory, and must survive the rebuild. Mark one shard as
+    // missing, and store another shard that no checkpoint covers.
     disk_store.mark_missing(shard_key(5000, SMALL_SHARD_BYTES));
     assert_eq!(store(&disk_store, 2000, SMALL_SHARD_BYTES), Ok(()));
     present_shard_numbers.push(2000);
@@ -211,9 +211,9 @@ fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
     let disk_store = open_disk_store(fixture.disk.clone(), disk_settings).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_SHARD_BYTES), Ok(())));
     drop(disk_store);
-    // Flush only the `rows` keyspace, which holds the shard locations, to a table file. The newest
-    // segment summaries then exist only in fjall's journal. A summary counts a segment's live
-    // records and bytes.
+    // The index holds shard locations in its `rows` keyspace, and per-segment counts of live data
+    // (summaries) in `meta`. Flush only `rows` to a table file. The newest summaries then exist
+    // only in fjall's journal.
     flush_memtables(&fixture.index_dir(), &["rows"]).unwrap();
     let index_dir = fixture.index_dir();
     let journal_path = list_files(&index_dir)

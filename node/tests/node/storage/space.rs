@@ -33,7 +33,7 @@ fn store_shards(
 }
 
 /// Deletes one shard in a separate request, so that it gets its own tombstone record. Retries until
-/// there is space for the tombstone. That usually takes seconds, but up to a minute on a busy
+/// there is space for the tombstone. That usually takes seconds, but can take a minute on a busy
 /// machine.
 fn delete_one_with_retries(disk_store: &TestStore, shard_number: u64) {
     let mut result = Err(ShardError::DiskFull);

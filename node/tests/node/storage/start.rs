@@ -1,8 +1,9 @@
 //! Tests of which segment headers are read at startup.
 //!
 //! A checkpoint saves the shard index and a summary of each segment. From cluster feature level 3
-//! on, startup reads only the headers that are newer than the last checkpoint. Below that level, it
-//! reads all headers. It must never skip a header that it needs.
+//! on, the summary includes the segment's header. Startup then reads only the headers that are
+//! newer than the last checkpoint. Below that level, it reads all headers. It must never skip a
+//! header that it needs.
 
 use super::SMALL_SHARD_BYTES;
 use crate::damaged::list_files;
@@ -24,8 +25,8 @@ use tenfour_types::Level;
 use tenfour_types::record::{RecordStamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// The cluster feature level of the older release (commit d270f17). That release reads all segment
-/// headers at every startup.
+/// The cluster feature level of an older release (commit d270f17), which reads all segment headers
+/// at every startup.
 const OLD_RELEASE_LEVEL: Level = Level(2);
 const SEGMENT_BYTES: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
@@ -40,14 +41,15 @@ const DISK_SETTINGS: fn() -> DiskSettings = || test_disk_settings(SEGMENT_BYTES,
 
 /// Creates a disk and reopens it at `feature_level`.
 ///
-/// The index is stored in fjall, which trims its preallocated journal file when it is reopened.
-/// Tests can then use the length of that file to measure how much was written.
+/// The index is stored in fjall, an LSM tree that preallocates its own journal file. Reopening
+/// trims that file, so tests can use its length to measure how much was written.
 fn create_at_feature_level(fixture: &DiskFixture, feature_level: Level) -> TestStore {
     drop(create_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
     open_at_feature_level(fixture, feature_level).0
 }
 
-/// Opens the disk and sets its feature level. Also returns the number of reads that opening took.
+/// Opens the disk and sets its feature level. Returns the store, and the number of disk reads made
+/// while opening it.
 fn open_at_feature_level(fixture: &DiskFixture, feature_level: Level) -> (TestStore, u64) {
     let initial_read_count = fixture.disk.read_count();
     let disk_store = open_disk_store(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
@@ -235,7 +237,8 @@ fn partial_checkpoint_is_ignored() {
     }
 }
 
-/// Reads the checkpoint and the segment summaries from the index's `meta` keyspace.
+/// Reads the encoded checkpoint from the index's `meta` keyspace, and the encoded summaries of the
+/// first `segment_count` segments.
 fn read_checkpoint(index_dir: &Path, segment_count: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
     let database = Database::builder(index_dir).open().unwrap();
     let meta_keyspace = database
@@ -366,8 +369,8 @@ fn all_headers_are_read_without_intact_generation_journal() {
                 "missing" => contents.clear(),
                 "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
                 "older than the checkpoint" => *contents = old_journal,
-                // The journal is a ring buffer. Simulate one that has wrapped around since the
-                // checkpoint.
+                // The generation journal is a ring buffer. Simulate one that has wrapped around
+                // since the checkpoint, by erasing its oldest entries.
                 _ => contents
                     .chunks_mut(64 << 10)
                     .for_each(|ring_copy| ring_copy[..30 * 64].fill(0)),

@@ -12,8 +12,8 @@ pub(super) const PRODUCE_API_KEY: i16 = 0;
 pub(super) const METADATA_API_KEY: i16 = 3;
 pub(super) const API_VERSIONS_API_KEY: i16 = 18;
 
-/// Supported versions of the `Produce` request. From version 6 on, a broker throttles a client by
-/// responding immediately and delaying the client's next request. In earlier versions, the broker
+/// Supported versions of the `Produce` request. From version 6 on, a broker that throttles a client
+/// responds immediately, and delays the client's next request. In earlier versions, the broker
 /// delays the response instead.
 const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=7;
 /// Supported versions of the `Metadata` request. From version 4 on, the request can ask the broker

@@ -43,8 +43,8 @@ impl Grant<Unsealed> {
         let encrypted_writes = handle.take_encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(GrantedMemory::Writable(buffer))) => Some(buffer),
-            // This cannot fail in practice. The grant table sends the buffer when the WRITE in
-            // progress ends, or when the RDMA device has invalidated the key.
+            // The sender is never dropped in practice. The grant table sends the buffer when the
+            // WRITE in progress ends, or when the RDMA device has invalidated the key.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
@@ -119,7 +119,7 @@ impl fmt::Debug for SealedBuffer {
 }
 
 /// Allows the peer of one connection to READ one range of immutable memory, until the grant is
-/// revoked, dropped or expired.
+/// revoked, is dropped or expires.
 pub struct ReadGrant {
     handle: GrantHandle,
 }
@@ -142,7 +142,7 @@ impl fmt::Debug for ReadGrant {
 }
 
 /// Allows the peer of one connection to READ or WRITE one range of GPU memory, until the grant is
-/// revoked, dropped or expired.
+/// revoked, is dropped or expires.
 pub struct DeviceGrant {
     handle: GrantHandle,
 }
@@ -255,7 +255,8 @@ pub(crate) fn grant_read(
     Ok(ReadGrant { handle })
 }
 
-/// Key allocator for the transports that check accesses in software (`shm` and `tcp`).
+/// The `allocate_key` function for the transports that check accesses in software (`shm` and
+/// `tcp`).
 pub(crate) fn random_key(
     _address: u64,
     _bytes: u32,

@@ -2,8 +2,9 @@
 //! queue pair can reach many remote endpoints (*targets*). Every work request to a DC target needs
 //! that target's address handle.
 //!
-//! On Ethernet, the address is the target's GID, from which the kernel resolves the link-layer
-//! address. On InfiniBand it is the port's LID, plus the GID if the target is in another subnet.
+//! On Ethernet, the address is the target's global identifier (GID), from which the kernel resolves
+//! the link-layer address. On InfiniBand, the address is the local identifier (LID) of the target's
+//! port, plus the GID if the target is in another subnet.
 
 use super::super::ffi::ProtectionDomain;
 use super::port::{Gid, Port};

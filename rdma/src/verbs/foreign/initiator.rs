@@ -2,10 +2,11 @@
 //! names a remote endpoint (a DC target), to which the device connects on demand.
 //!
 //! An initiator is created once and leased to one transfer at a time ([`super::initiator_pool`]). A
-//! failure puts the initiator in the error state, and `reset_or_destroy` makes it reusable. The kernel defines
-//! the allowed state transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
+//! failure puts the initiator in the error state. It can be reused after `reset_or_destroy` has
+//! reset it. The kernel defines the allowed state transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
-//! Invariant: while an initiator is not leased, `post` fails and the device moves no data for it.
+//! Invariant: while an initiator is not leased, `post` fails and the device moves no data for that
+//! initiator.
 
 use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
 use super::super::context::Context;
@@ -229,8 +230,8 @@ impl InitiatorQueuePair {
                 unsafe { enter_error_state(initiator_state.handles.pair) };
             }
         }
-        // Hold the write lock throughout, so that a concurrent call to `reset_or_destroy` cannot return before
-        // the queue pair is reset.
+        // Hold the write lock until the end, so that a concurrent call to this method cannot return
+        // before the queue pair is reset.
         let mut initiator_state = self.initiator_state.write();
         if initiator_state.phase != Phase::Leased {
             return !initiator_state.is_leaked;

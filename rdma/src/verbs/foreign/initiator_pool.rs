@@ -1,8 +1,8 @@
-//! The pool of dynamically connected (DC) initiators of one `ForeignDomain`. An initiator is a
-//! queue pair that can reach any remote DC endpoint (a DC target). Initiators are created on
-//! demand, up to a limit.
+//! A pool of dynamically connected (DC) initiators. An initiator is an RDMA queue pair that can
+//! reach any remote DC endpoint (a DC target). Each `ForeignDomain`, which serves third-party
+//! clients, has one pool. Initiators are created on demand, up to a limit.
 //!
-//! Each initiator is leased to one transfer at a time. Sharing an initiator would make transfers
+//! Each initiator is leased to one transfer at a time. Transfers that shared an initiator would
 //! block each other, because an initiator switches to another DC target only after the previous
 //! target has acknowledged all requests.
 //!
@@ -39,8 +39,8 @@ pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) completion_queue: CompletionQueue,
     pub(super) _domain: Arc<ProtectionDomain>,
-    /// Identifies this initiator's completion queue in the events of the completion channel. A
-    /// transfer that leases this initiator also uses this number as the id of its `Link`.
+    /// Id of the `Link` of each transfer that leases this initiator. The completion channel also
+    /// tags the events of this initiator's completion queue with this id.
     pub(super) number: usize,
 }
 
@@ -90,8 +90,8 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale_completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
         while self.completion_queue.poll(&mut stale_completions) > 0 {}
-        // Arm the queue only after draining it, because arming requests just one event. A leftover
-        // completion from the previous transfer could otherwise raise that event before the new
+        // Arm the queue only after draining it, because arming requests just one event. Otherwise a
+        // leftover completion from the previous transfer could use up that event before the new
         // transfer listens for it.
         self.completion_queue.arm()?;
         self.queue_pair.activate(port)

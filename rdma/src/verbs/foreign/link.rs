@@ -1,9 +1,9 @@
-//! A `Link` is one queue pair to a third-party client. It tracks the outstanding operations and
-//! their completions.
+//! A `Link` is one RDMA queue pair to a third-party client. It tracks the outstanding operations
+//! and their completions.
 //!
-//! Every operation is signaled, and its work request id identifies its completion. Threads may
-//! therefore post in any order. The first failure closes the queue pair and flushes all outstanding
-//! operations, as the device itself does.
+//! Every operation is signaled, so it generates a completion that carries its work request id.
+//! Threads may therefore post in any order. The first failure closes the queue pair and flushes all
+//! outstanding operations, as the device itself does.
 //!
 //! Invariant: an operation's memory is released only when the operation completes, or after the
 //! queue pair has been destroyed or reset.
@@ -382,11 +382,11 @@ impl Link {
         self.immediate_notify.notify_waiters();
     }
 
-    /// Closes the queue pair and fails all outstanding operations. Idempotent.
+    /// Closes the queue pair and fails all outstanding operations. Idempotent. After this returns,
+    /// the device transfers no data for this queue pair.
     ///
     /// The operation with the id `failed_request_id` fails with `error`, and the others fail with
-    /// `Flushed`. If `failed_request_id` is `None`, all fail with `error`. The device transfers no data for
-    /// this queue pair after this returns.
+    /// `Flushed`. If `failed_request_id` is `None`, all fail with `error`.
     pub(super) fn close_with_error(&self, failed_request_id: Option<u64>, error: OperationError) {
         let (pending_operations, is_idle) = {
             let mut state = self.state.lock();

@@ -2,8 +2,8 @@
 //! use, so it is needed neither at build time nor on hosts with other devices. On a host with an
 //! mlx5 device, libibverbs has already loaded libmlx5 as that device's driver.
 //!
-//! Each struct here declares only the leading fields of its counterpart in rdma-core's `mlx5dv.h`.
-//! Its `comp_mask` says which fields are valid.
+//! Each `#[repr(C)]` struct here declares only the leading fields of its counterpart in rdma-core's
+//! `mlx5dv.h`. The `comp_mask` field says which of the other fields are valid.
 
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -151,8 +151,8 @@ impl Mlx5Library {
         })
     }
 
-    /// Creates a DC initiator in the RESET state, for up to `max_requests` outstanding READs and
-    /// WRITEs.
+    /// Creates a DC initiator (the queue pair that sends requests) in the RESET state. It can have
+    /// up to `max_requests` outstanding READs and WRITEs.
     pub(super) fn create_dc_initiator(
         &self,
         context: Context,

@@ -1,19 +1,20 @@
-//! Implements `crate::foreign`: queue pairs for third-party ("foreign") clients. These queue pairs
-//! are connected manually instead of through the RDMA connection manager.
+//! Implements `crate::foreign`: RDMA queue pairs for third-party ("foreign") clients. These queue
+//! pairs are connected manually instead of through the RDMA connection manager.
 //!
 //! A `ForeignDomain` consists of one device, one protection domain and one memory pool. The pool is
 //! registered for local access only.
 //!
 //! For each queue pair, a `Link` ([`link`]) tracks the outstanding operations. Each queue pair has
 //! its own completion queue, so that none can starve another. All completion queues signal one
-//! completion channel. A task waits on that channel and passes each event to its `Link`.
+//! completion channel. The *completion task* waits on that channel, and passes each event to the
+//! `Link` that it concerns.
 //!
-//! [`port`] selects a queue pair's source GID, and [`queue_pair`] moves the queue pair to the
-//! ready-to-send state.
+//! The [`port`] module selects a queue pair's source address (GID). The [`queue_pair`] module moves
+//! the queue pair to the ready-to-send state.
 //!
 //! mlx5 devices ([`mlx5`]) also support the dynamically connected (DC) transport. A DC queue pair,
-//! called an initiator, can reach any remote DC endpoint (a DC target). Each transfer leases one
-//! from [`initiator_pool`].
+//! called an initiator, can reach any remote DC endpoint (a DC target). Each transfer leases an
+//! initiator from [`initiator_pool`].
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
 //! before its operations' memory, its completion queue and its protection domain are released.
@@ -76,14 +77,16 @@ pub(super) struct ForeignDomainState {
     next_link_id: AtomicUsize,
     completion_task: Mutex<Option<JoinHandle<()>>>,
     completion_channel: Arc<CompletionChannel>,
-    /// Whether this is a software device, which executes sends on the posting thread.
+    /// Whether the device is emulated, such as Soft-RoCE. Such a device executes each work request
+    /// on the thread that posts it.
     is_software: bool,
     operation_timeout: Duration,
     pool: Pool,
 }
 
 impl ForeignDomain {
-    /// Finds the device, and registers the pool with it.
+    /// Opens the RDMA device that `config` selects, creates the memory pool, and registers the pool
+    /// with the device.
     pub fn open(config: ForeignConfig) -> Result<Self, OpenError> {
         available()?;
         let pool_bytes = config.pool_bytes;
@@ -146,14 +149,14 @@ impl ForeignDomain {
         &self.0.pool
     }
 
-    /// Returns whether the device has been removed. If so, this domain is unusable, but a new one
-    /// may work.
+    /// Returns whether the device has been removed from the host. If so, this `ForeignDomain` is
+    /// unusable, but a newly opened one may work.
     pub fn is_device_removed(&self) -> bool {
         self.0.device.query_attributes().is_err()
     }
 
     /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen from the
-    /// same address family as `peer_gid`. Requires a tokio runtime.
+    /// same address family as `peer_gid`. Must be called within a tokio runtime.
     pub fn create_queue_pair(
         &self,
         access: PeerAccess,
@@ -313,8 +316,8 @@ impl ForeignDomainState {
         Ok(())
     }
 
-    /// Creates and registers the `Link` for a queue pair. The completion task then passes every
-    /// event that is tagged with `link_id` to that `Link`.
+    /// Creates the `Link` for a queue pair, and adds it to `links_by_id`. The completion task then
+    /// passes every event that is tagged with `link_id` to that `Link`.
     fn add_link(
         self: &Arc<Self>,
         link_id: usize,
@@ -424,8 +427,8 @@ impl ForeignPair {
         self.link().local_address()
     }
 
-    /// Connects the queue pair; may be called only once. The peer need not be ready yet, since
-    /// early packets are retransmitted.
+    /// Connects the queue pair to `peer`. May be called only once. The peer need not be ready yet,
+    /// since packets that arrive too early are retransmitted.
     pub async fn connect(&self, peer: QueuePairAddress) -> Result<(), ForeignError> {
         let link = self.link().clone();
         // May block while the kernel resolves the peer's address.
@@ -491,7 +494,8 @@ impl ForeignPair {
     }
 
     /// Lets the peer write to `memory` until the returned `ExposedMemory` is revoked or dropped.
-    /// The queue pair must allow remote writes.
+    /// The queue pair must have been created with `PeerAccess::WriteOnly` or
+    /// `PeerAccess::ReadWrite`.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (pool_offset, bytes) = (memory.pool_offset(), memory.len());
         if memory.is_externally_owned() || !self.link().pool().owns_buffer(&memory) {
@@ -616,9 +620,11 @@ pub struct ForeignCompletion<T> {
 }
 
 impl<T> ForeignCompletion<T> {
-    /// Waits for the operation to complete. The result is returned only once; later calls fail with
-    /// `Flushed`. A timeout closes the queue pair. After an error, the operation transfers no more
-    /// data.
+    /// Waits for the operation to complete, and returns its result. Later calls fail with
+    /// `Flushed`.
+    ///
+    /// If the operation times out, the queue pair is closed. After any error, the operation
+    /// transfers no more data.
     pub async fn wait(&mut self) -> Result<T, OperationError> {
         if self.result_rx.is_terminated() {
             return Err(OperationError::Flushed);

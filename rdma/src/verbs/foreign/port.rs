@@ -1,4 +1,5 @@
-//! Device ports, and selection of a queue pair's source GID.
+//! The ports of an RDMA device, and selection of a queue pair's source GID (global identifier, the
+//! RDMA network address).
 //!
 //! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID
 //! reveals only the family. We therefore choose the version that clients are known to use:
@@ -30,7 +31,7 @@ pub(super) struct Port {
     pub(super) is_ethernet: bool,
     /// The active MTU, as the verbs enum value rather than in bytes.
     pub(super) mtu: ibv_mtu::Type,
-    /// Traffic class and service level of outgoing packets.
+    /// Traffic class and service level (SL) of outgoing packets.
     pub(super) traffic_class_and_sl: (u8, u8),
     gids: Vec<Gid>,
     /// The source GID to use, unless the peer's address family requires another.
@@ -61,8 +62,9 @@ impl Port {
         Ok(None)
     }
 
-    /// Returns the port, or `None` if it is not active or has no GIDs. `address` selects the
-    /// preferred source GID. It has no effect on InfiniBand, where GIDs contain no IP addresses.
+    /// Returns the port, or `None` if it is not active or has no GIDs. If `address` is given, its
+    /// GID becomes the preferred source GID. That has no effect on InfiniBand, where GIDs contain
+    /// no IP addresses.
     pub(super) fn query_if_active(
         context: Context,
         port_number: u8,

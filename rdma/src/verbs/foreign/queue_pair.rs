@@ -2,9 +2,9 @@
 //! module performs the state transitions itself. The states are INIT, ready to receive (RTR), ready
 //! to send (RTS) and error.
 //!
-//! The parameters match those of the publicly available S3-over-RDMA clients. They allow only one
-//! outstanding READ (`max_rd_atomic`) in each direction, and each end uses its port's active MTU as
-//! the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as infinite.
+//! The connection parameters match those of the publicly available S3-over-RDMA clients. Only one
+//! READ can be outstanding in each direction (`max_rd_atomic`). Each end uses its port's active MTU
+//! as the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as infinite.
 //!
 //! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
 //! domain. An `RwLock` ensures that no thread is posting to it at that time.
@@ -26,12 +26,11 @@ use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Maximum number of outstanding READs and WRITEs.
+/// Maximum number of outstanding requests (READs and WRITEs) on the send queue.
 pub(super) const SENDS_MAX: u32 = 16;
-/// Maximum number of outstanding receives.
 pub(super) const RECEIVES_MAX: u32 = 4;
-/// How long the peer waits after a receiver-not-ready NAK, as a `min_rnr_timer` code. 12 means 0.64
-/// ms.
+/// How long the peer waits before it retries after a receiver-not-ready (RNR) NAK. The value is a
+/// `min_rnr_timer` code, in which 12 means 0.64 ms.
 const RNR_TIMER_CODE: u8 = 12;
 const HOP_LIMIT: u8 = 64;
 
@@ -191,8 +190,8 @@ impl ManualQueuePair {
         })
     }
 
-    /// Destroys the queue pair; idempotent. Returns true if the device is guaranteed to transfer no
-    /// more data in either direction.
+    /// Destroys the queue pair, unless that has already been done. Returns true if the device is
+    /// guaranteed to transfer no more data in either direction.
     pub(super) fn destroy(&self) -> bool {
         if let Some(handle) = self.handle.read().as_ref() {
             // SAFETY: a live queue pair. Entering the error state first lets concurrent calls to

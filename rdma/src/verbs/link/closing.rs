@@ -1,8 +1,11 @@
 //! Holds and releases the device resources of a grant. A grant permits a peer to access a memory
-//! range, and consists of a memory window, a registration, or both. See [`window`](super::window)
-//! for how grants are enforced.
+//! range, and consists of a memory window, a memory registration, or both. See
+//! [`window`](super::window) for how grants are enforced.
 //!
-//! Invariant: a grant's revocation callback runs exactly once, and only after its window has been
+//! Whoever revokes a grant supplies a *revocation callback*, which signals that the peer's access
+//! has ended.
+//!
+//! Invariant: that callback runs exactly once, and only after the grant's window has been
 //! invalidated or deallocated. No thread waits for the callback while holding a lock.
 
 use super::VerbsLink;
@@ -35,12 +38,11 @@ pub(super) struct GrantResources {
     pub(super) adopted_memory: Option<Arc<AdoptedMemory>>,
 }
 
-/// A memory window whose key is being invalidated. Dropping this value deallocates the window and
-/// then runs the revocation callback. To reuse the window instead, call `finish`.
+/// A memory window whose remote key is being invalidated. Dropping this value deallocates the
+/// window and then runs the revocation callback. To reuse the window instead, call `finish`.
 pub(super) struct ClosingWindow {
     grant: Option<GrantResources>,
     on_revoked: Option<RevocationCallback>,
-    /// The key to invalidate.
     pub(super) key: u32,
 }
 
@@ -88,9 +90,9 @@ impl DevicePermission for GrantResources {
         let Some(link) = link.filter(|_| rkey.is_some()) else {
             return drop(closing_window);
         };
-        // Busy-wait for the invalidation only if no READ, WRITE or SEND is in flight, because
-        // waiting behind one can take a long time. Otherwise the task that polls completions
-        // finishes the revocation.
+        // Busy-wait for the invalidation only if no READ, WRITE or SEND is in flight. The
+        // invalidation would queue behind such a request, which can take a long time. If we do not
+        // wait, the task that polls completions finishes the revocation.
         if link.try_queue_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_request_count == 0
         {

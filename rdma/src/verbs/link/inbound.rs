@@ -3,12 +3,13 @@
 //! Each posted receive has its own message buffer, called a slot. Received data is copied out of
 //! the slot, and the receive is reposted immediately.
 //!
-//! The peer spends one flow-control credit per receive. Messages wait in `receive_queue` until the
-//! application reads them, and credits are returned only while that queue has space. If the
-//! application falls behind, the peer runs out of credits and must wait.
+//! The peer spends one flow-control credit for each receive that it consumes. Messages wait in
+//! `receive_queue` until the application reads them. This end returns credits only while that queue
+//! has space. If the application falls behind, the peer runs out of credits and must wait.
 //!
-//! When the local device denies a peer's access, the only local sign is that the posted receives
-//! are flushed. A flush without any failed local operation is therefore blamed on the peer.
+//! When the local device denies the peer access to memory, it flushes the posted receives, and
+//! gives no other sign. So if receives are flushed although no local operation has failed, this end
+//! assumes that the peer caused the error.
 
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -24,11 +25,11 @@ use std::io;
 /// Number of posted receives that the peer may use for message fragments and immediate data. This
 /// is also the peer's initial number of credits.
 pub(in crate::verbs) const DATA_RECEIVE_COUNT: u32 = 64;
-/// Credits are returned to the peer once this many receives have been consumed.
+/// Credits are returned to the peer once it has consumed this many receives.
 ///
-/// A credit return is itself a message, but needs no credit. Nor does the connection's final
-/// message (`Bye`). Both use spare receives, which are posted in addition to `DATA_RECEIVE_COUNT`.
-/// Up to `DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD` credit returns can be in flight.
+/// Two kinds of message need no credit: a credit return, and the connection's final message
+/// (`Bye`). Both use spare receives, which are posted in addition to `DATA_RECEIVE_COUNT`. Up to
+/// `DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD` credit returns can be in flight.
 const CREDIT_RETURN_THRESHOLD: u32 = 16;
 const _: () = assert!(
     DATA_RECEIVE_COUNT / CREDIT_RETURN_THRESHOLD + 1
@@ -42,16 +43,16 @@ enum ParsedReceive {
     CreditsOnly,
 }
 
-/// Counts a receive that the peer consumed. Returns `None` if the peer had no credit for it. This
-/// is the only limit on the data that this end buffers for a peer, because receives are reposted
-/// immediately.
+/// Charges the peer one credit for a receive that it consumed. Returns `None` if the peer had no
+/// credit left. Receives are reposted immediately, so only this check limits how much data this end
+/// buffers for the peer.
 fn charge_peer_credit(state: &mut State) -> Option<()> {
     state.owed_credits += 1;
     (state.owed_credits <= DATA_RECEIVE_COUNT).then_some(())
 }
 
 impl VerbsLink {
-    /// Posts all receives. Called before the connection is established.
+    /// Must be called before the connection is established.
     pub(in crate::verbs) fn post_receives(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         for slot_index in 0..RECEIVE_SLOT_COUNT {
@@ -212,9 +213,11 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Handles a failed work request on the send queue. `has_operation_failed` is true if the request
-    /// belongs to one of the application's operations, which is then the oldest outstanding one. It
-    /// is false for a control request, such as a window bind or a credit return.
+    /// Handles a failed work request on the send queue.
+    ///
+    /// `has_operation_failed` is true if the request belongs to an operation of the application.
+    /// That operation is always the oldest outstanding one. The flag is false for a control
+    /// request, such as a memory window bind or a credit return.
     pub(super) fn on_send_failed(
         &self,
         completion_status: status::Type,
@@ -251,9 +254,9 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Handles a flushed work request, which shows that the queue pair is in the error state. If
-    /// the connection has already failed, this does nothing. Otherwise the cause must be a peer
-    /// request that the device rejected.
+    /// Handles a flushed work request, which shows that the queue pair is in the error state. Does
+    /// nothing if the connection has already failed. Otherwise the device must have rejected a
+    /// request from the peer, so the connection fails with `RemoteAccess`.
     fn on_flushed(&self) {
         self.reject_peer(OperationError::RemoteAccess);
     }

@@ -38,8 +38,8 @@ impl VerbsLink {
         tokio::spawn(run_connection_task(self.clone()));
     }
 
-    /// Puts the connection in the error state; later calls do nothing. Notifies the peer if
-    /// possible, and leaves the teardown to the connection's task.
+    /// Puts the connection in the error state, unless it already is in that state. Notifies the
+    /// peer if possible, and leaves the teardown to the connection's task.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
         let Some(failed_operations) = self.pair.enter_error_state(reason, oldest_operation_error)
         else {
@@ -93,8 +93,8 @@ impl VerbsLink {
         }
     }
 
-    /// If the oldest queued operation is waiting for a flow-control credit, returns the time at
-    /// which that wait times out.
+    /// If the oldest queued operation is waiting for a flow-control credit from the peer, returns
+    /// the time at which that wait times out.
     fn credit_wait_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
@@ -152,8 +152,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
     let probe_interval = link.pair.tunables.operation_timeout;
     let mut next_probe_at = Instant::now() + probe_interval;
     while link.pair.error().is_none() {
-        // A host that dies sends no disconnect. An end that only receives would never notice, so it
-        // periodically probes the peer with an empty WRITE.
+        // A host that dies sends no disconnect, so an end that only receives would never notice the
+        // loss. Probe the peer periodically with an empty WRITE.
         if Instant::now() >= next_probe_at {
             link.probe();
             next_probe_at = Instant::now() + probe_interval;

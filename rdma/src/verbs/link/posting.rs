@@ -77,8 +77,9 @@ impl VerbsLink {
             let mut state = self.state.lock();
             for _ in posted_count..chain.len() {
                 if let Some(posted_request) = state.posted_requests.pop_back() {
-                    // The request was not executed. If it was to invalidate a memory window,
-                    // `release_request_resources` adds that window to `windows_to_deallocate` for connection teardown.
+                    // The request was not executed. If it was a memory window invalidation, this
+                    // call adds the window to `windows_to_deallocate`, and connection teardown
+                    // deallocates it.
                     drop(state.release_request_resources(posted_request, false));
                 }
             }
@@ -107,9 +108,9 @@ impl VerbsLink {
                     state.is_credit_return_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
-                            // Either an earlier SEND already returned the credits, or the receive
-                            // queue is now full. In the latter case, the connection's background
-                            // task retries once the queue has space.
+                            // Either an earlier SEND already returned the credits, or the
+                            // application's receive queue is now full. In the latter case, the
+                            // connection's background task retries once that queue has space.
                             self.task_notify.notify_one();
                             continue;
                         }
@@ -301,8 +302,8 @@ impl VerbsLink {
         header: Header,
         payload: &[u8],
     ) -> WorkRequestKind {
-        // SAFETY: a send slot is a registered message buffer. This one was free, and the request
-        // owns it until completion.
+        // SAFETY: the send slot (a registered message buffer) was taken from the free list, and
+        // this request owns it until completion.
         let written_bytes = unsafe {
             self.message_slots
                 .fill(send_slot, [&header.encode(), payload])

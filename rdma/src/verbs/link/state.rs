@@ -39,10 +39,11 @@ pub(super) struct State {
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) is_posting: bool,
     pub(super) free_send_slots: Vec<usize>,
-    /// Flow-control credits. This end may consume this many more of the receives that the peer has
-    /// posted.
+    /// Flow-control credits. Each credit allows this end to consume one of the receives that the
+    /// peer has posted.
     pub(super) send_credits: u32,
-    /// Credits still to be returned to the peer, one for each local receive that it has consumed.
+    /// Credits still to be returned to the peer, one for each local receive that the peer has
+    /// consumed.
     pub(super) owed_credits: u32,
     pub(super) is_credit_return_queued: bool,
     /// When the oldest queued operation started to wait for a credit. Set only while nothing else
@@ -164,9 +165,9 @@ impl State {
 }
 
 impl State {
-    /// Call this once a work request has left the device. If the request invalidated a memory
-    /// window, returns that window. The caller must then call `finish` on it, without holding the
-    /// state lock.
+    /// Releases the resources of a work request that has completed or could not be posted. If the
+    /// request invalidated a memory window, returns that window. The caller must then call
+    /// `ClosingWindow::finish` on it, without holding the state lock.
     pub(super) fn release_request_resources(
         &mut self,
         posted_request: PostedRequest,

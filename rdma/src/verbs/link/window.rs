@@ -1,20 +1,20 @@
 //! Implements grants with memory windows, so that the RDMA device enforces them. A grant permits
-//! the peer to access one memory range. Its type 2 memory window is bound to exactly that range,
-//! one queue pair and one access right.
+//! the peer to access one memory range. Each grant has a type 2 memory window, which is bound to
+//! exactly that range, one queue pair and one access right.
 //!
 //! The window is bound by a work request on the connection's own queue pair. A message that is
 //! posted later therefore cannot reach the peer before the window is bound. However, the peer may
 //! learn the grant's key through another channel, so `open_window` also waits briefly for the bind
 //! to complete.
 //!
-//! Another work request (`IBV_WR_LOCAL_INV`) invalidates the window. Once that request completes,
-//! no access is in progress, and no new access can succeed. The window is then reused for a later
-//! grant on the same connection.
+//! To revoke the grant, another work request (`IBV_WR_LOCAL_INV`) invalidates the window. Once that
+//! request completes, no access is in progress, and no new access can succeed. The window is then
+//! reused for a later grant on the same connection.
 //!
-//! Windows are allocated during connection setup and freed only during teardown. On hardware,
-//! allocating or freeing a window takes a firmware command, which is slower than a small transfer.
-//! See `mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c`, which both
-//! call the kernel.
+//! Windows are normally allocated during connection setup and freed only during teardown. The
+//! reason is that on hardware, allocating or freeing a window takes a firmware command, which is
+//! slower than a small transfer. See `mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's
+//! `providers/mlx5/verbs.c`, which both call the kernel.
 //!
 //! A closed connection executes no work requests. Its windows are therefore deallocated instead of
 //! invalidated. Deallocation blocks until accesses in progress have finished.
@@ -68,9 +68,9 @@ impl VerbsLink {
         )
     }
 
-    /// Grants the peer read or write access to exactly `length_bytes` bytes at `address`. The range lies
-    /// in `adopted_memory`, which is externally owned. If that is `None`, it lies in the buffer
-    /// pool.
+    /// Grants the peer read or write access to exactly `length_bytes` bytes at `address`. If
+    /// `adopted_memory` is given, the range lies in that externally owned memory. Otherwise it lies
+    /// in the buffer pool.
     pub(crate) fn open_window(
         &self,
         address: u64,
@@ -118,8 +118,8 @@ impl VerbsLink {
             .adopted_memory
             .as_ref()
             .is_some_and(|memory| memory.dma_buf().is_some());
-        // Windows cannot be bound to a DMA-BUF, because the kernel does not accept
-        // `IBV_ACCESS_MW_BIND` when it registers one. See `UVERBS_METHOD_REG_DMABUF_MR` in
+        // Windows cannot be bound to device memory (a DMA-BUF), because the kernel rejects
+        // `IBV_ACCESS_MW_BIND` in a DMA-BUF registration. See `UVERBS_METHOD_REG_DMABUF_MR` in
         // uverbs_std_types_mr.c.
         let grant_method = if is_dma_buf {
             GrantMethod::Region
@@ -180,7 +180,7 @@ impl VerbsLink {
     }
 
     /// Registers exactly this range with the device. The caller must store the returned region in
-    /// `grant_resources`, so that the region is dropped before the memory that `grant_resources` keeps alive.
+    /// `grant_resources`, which drops the region before it releases the memory.
     fn register_range(
         &self,
         grant_resources: &GrantResources,

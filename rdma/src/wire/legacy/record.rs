@@ -24,7 +24,7 @@ use std::ops::Range;
 pub(crate) const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 const HEADER_BYTES: usize = 4;
 const TAG_BYTES: usize = 16;
-/// Bytes that a record adds to its plain text.
+/// Bytes that a record adds to its plaintext.
 const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 /// Capacity of the receive buffer, in full-size records.
 const RECEIVE_BUFFER_RECORDS: usize = 8;
@@ -37,9 +37,11 @@ impl Sealer {
         Self(keys)
     }
 
-    /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
-    /// the input ends, or once at least `input_limit_bytes` input bytes are consumed. The limit is checked only
-    /// between records. Returns the number of input bytes consumed.
+    /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Returns the
+    /// number of input bytes consumed.
+    ///
+    /// Stops when the input ends, or once at least `input_limit_bytes` bytes are consumed. The
+    /// limit is checked only between records, so it can be exceeded.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,

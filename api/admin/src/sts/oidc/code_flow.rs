@@ -2,8 +2,8 @@
 //! (OpenID Connect Core, RFC 6749 and RFC 7636).
 //!
 //! Each sign-in attempt has one random secret. The OAuth `state`, the `nonce` and the PKCE code
-//! verifier are three different hashes of that secret. Knowing one of them reveals neither the
-//! secret nor the other two.
+//! verifier are three different hashes of that secret. Knowing one hash reveals neither the secret
+//! nor the other two hashes.
 
 use super::fetch::{self, FormPost, ProviderResource};
 use super::jwt::UnverifiedToken;

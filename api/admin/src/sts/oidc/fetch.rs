@@ -1,12 +1,12 @@
 //! HTTP client for OpenID Connect identity providers (issuers).
 //!
 //! The destination of a request is not trusted. Anyone who may register a provider with IAM can
-//! choose it. A provider can also choose it, through its discovery document or its DNS records. The
-//! following rules prevent server-side request forgery:
+//! choose the destination. So can the provider itself, through its discovery document or its DNS
+//! records. The following rules prevent server-side request forgery:
 //!
 //! - HTTPS is required, unless both the provider's URL and the requested URL are on localhost.
-//! - Loopback and link-local addresses (local addresses) are allowed only if the provider is on
-//!   localhost, or if `local_identity_providers` is set. This check applies to the resolved
+//! - Local (loopback and link-local) addresses are allowed only if the provider is on localhost, or
+//!   if the gateway's `local_identity_providers` option is set. This check applies to the resolved
 //!   addresses, not to host names.
 //! - Redirects are not followed.
 //! - The gateway never passes a provider's raw response to its own clients. It extracts only public
@@ -36,8 +36,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 4;
 /// Timeout for connecting. Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for the DNS lookup when the request would go through an HTTP proxy and local addresses
-/// are allowed. A failed lookup is not an error then, because the proxy can resolve the name
+/// Timeout for the DNS lookup when an HTTP proxy is configured for the URL and local addresses are
+/// allowed. In that case a failed lookup is not an error, because the proxy can resolve the name
 /// itself.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -112,9 +112,9 @@ async fn fetch_with_lookup(
     let fetch_future = async {
         let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_on_localhost;
         let pinned_addresses = if !forbids_local_addresses && is_proxied(&uri) {
-            // The proxy cannot reach this machine's local addresses. If the name resolves to one,
-            // pin the client to the resolved addresses, which bypasses the proxy. Otherwise, pin
-            // nothing, and let the proxy resolve the name.
+            // The proxy cannot reach this machine's local addresses. If the name resolves to a
+            // local address, connect directly to the resolved addresses. Otherwise, let the proxy
+            // resolve the name.
             let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), dns_lookup)
                 .await
                 .ok()

@@ -219,9 +219,8 @@ impl SigningKeyCache {
             return cache.clone();
         }
         if caches.len() >= CACHED_PROVIDERS_MAX {
-            // `CACHED_PROVIDERS_MAX` equals IAM's limit on providers. The map is full without this
-            // provider, so some of its entries must belong to deleted providers. Clear the whole
-            // map. The keys are fetched again on demand.
+            // IAM allows only `CACHED_PROVIDERS_MAX` providers, so some entries must belong to
+            // deleted providers. Clear the whole map. The keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -280,8 +279,8 @@ struct DiscoveryDocument {
 /// document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
-        // The operator configured `jwks_url`, so treat it as the issuer's own URL. It may therefore
-        // be on localhost, and may receive the issuer's bearer token, if one is configured.
+        // The operator configured `jwks_url`, so trust it like the issuer's own URL. It may be on
+        // localhost, and the issuer's bearer token may be sent to it.
         Some(jwks_url) => {
             fetch::fetch_resource(
                 jwks_url,

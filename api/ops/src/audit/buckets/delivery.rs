@@ -28,7 +28,8 @@ const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
 /// Flushes the buffered lines every `interval`, and once more at shutdown. Also flushes early when
-/// the lines for one log object (a `LogStream`) reach the size threshold.
+/// a log stream reaches `FLUSH_THRESHOLD_BYTES`. A log stream is the set of lines that go into the
+/// same log object.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
     log_buffer: &AccessLogBuffer,

@@ -21,15 +21,15 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tokio::sync::Notify;
 
-/// Key under which the logging configuration is stored in a bucket's settings.
+/// Name of the document that holds the logging configuration in a bucket's settings.
 pub const LOGGING_DOCUMENT_NAME: &str = "logging";
 /// Maximum total size of the buffered lines.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of the buffered lines of one `LogStream`, so that a busy bucket leaves space for
-/// the others.
+/// Maximum size of the buffered lines of one log stream (the lines that go into the same log
+/// object). The limit keeps a busy bucket from filling the whole buffer.
 const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
-/// When the buffered lines of one `LogStream` reach this size, all streams are flushed without
-/// waiting for the next periodic delivery.
+/// When one log stream reaches this size, all streams are flushed without waiting for the next
+/// periodic delivery.
 const FLUSH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// The destination of a bucket's access logs.

@@ -92,9 +92,9 @@ impl HttpConditionSource {
         })
     }
 
-    /// Whether a condition key may be derived from a header. This is allowed only if the header
-    /// describes the client or affects the operation. Otherwise a client could satisfy a policy by
-    /// sending a header that has no effect.
+    /// Whether a condition key may be derived from the header `name`. The header must describe the
+    /// client or affect the operation. Otherwise a client could satisfy a policy by sending a
+    /// header that has no effect.
     fn is_condition_header(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
@@ -118,8 +118,8 @@ fn signature_age_condition(signing_time_text: &str) -> Option<ConditionKeyValue>
     ))
 }
 
-/// Returns the condition keys that describe a form upload's signature. `amz_date` is the `x-amz-date`
-/// field; it is ignored for SigV2, which does not sign it.
+/// Returns the condition keys that describe a form upload's signature. `amz_date` is the form's
+/// `x-amz-date` field. SigV2 does not sign that field, so it is ignored if `is_sigv2` is set.
 pub fn form_signature_conditions(is_sigv2: bool, amz_date: Option<&str>) -> Vec<ConditionKeyValue> {
     let version_condition = (
         "s3:signatureversion".to_owned(),
@@ -173,8 +173,9 @@ impl ConditionKeySource for HttpConditionSource {
         let mut headers = self.headers.clone();
         let mut query_sha256 = None;
         if self.signature_type == SignatureType::PresignedV4 {
-            // Treat the `x-amz-*` query parameters of a presigned URL as headers. Errors can be
-            // ignored here, because such a request is rejected elsewhere.
+            // Treat the `x-amz-*` query parameters of a presigned URL as headers. The error can be
+            // ignored here, because `admit_request` rejects a request whose parameters cannot be
+            // merged.
             let _ = merge_amz_parameters(&mut headers, &query);
             query_sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
         }

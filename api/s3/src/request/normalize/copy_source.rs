@@ -1,4 +1,4 @@
-//! Normalises `x-amz-copy-source` for the S3 library (s3s). Amazon S3 decodes `+` in this header as
+//! Normalizes `x-amz-copy-source` for the S3 library (s3s). Amazon S3 decodes `+` in this header as
 //! a space, and accepts unencoded non-ASCII characters. s3s does neither, so this module rewrites
 //! `+` to `%20` and percent-encodes non-ASCII bytes.
 

@@ -12,9 +12,9 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The date headers, as (name, ignore if invalid). RFC 9110, section 13.1.3, requires an invalid
-/// `If-Modified-Since` to be ignored. The flag is false for preconditions that must not be skipped,
-/// such as those on a CopyObject's source.
+/// The date headers, each with a flag that says whether an invalid value is ignored. RFC 9110,
+/// section 13.1.3, requires that for `If-Modified-Since`. The flag is false for preconditions that
+/// must not be skipped, such as those on a CopyObject's source.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),

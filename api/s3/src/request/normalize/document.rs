@@ -1,4 +1,4 @@
-//! Identifies XML request bodies, and normalises them for the S3 library (s3s) after their
+//! Identifies XML request bodies, and normalizes them for the S3 library (s3s) after their
 //! signature has been verified.
 
 use super::xml::normalize;
@@ -63,12 +63,13 @@ pub fn has_xml_body(parts: &Parts) -> bool {
     }
 }
 
-/// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked
-/// before normalisation. Elements that s3s does not support are saved in the request's extensions.
+/// Reads the request's XML document, and normalizes it for s3s. Digests and signatures are checked
+/// first. Elements that s3s does not support are saved in the request's extensions.
 pub async fn read_and_normalize(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
-    // s3s hides the cause of a read failure, so assume a signature mismatch. Any other cause has
-    // been recorded in the request's `BodyState`, and the HTTP handler reports that error instead.
+    // s3s hides the cause of a read failure, so assume a signature mismatch. If the cause was
+    // something else, it is recorded in the request's `BodyState`. The HTTP handler then reports
+    // the recorded error instead of this one.
     let read_result = request.input.store_all_limited(max_bytes).await;
     let original_xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {

@@ -1,20 +1,19 @@
-//! Normalises requests that Amazon S3 accepts, but that the S3 library (s3s) rejects:
+//! Normalizes requests that Amazon S3 accepts, but that the S3 library (s3s) rejects:
 //!
-//! - An invalid `Range` (malformed, reversed, multiple ranges or another unit) is dropped.
+//! - An invalid `Range` (malformed, reversed, multiple ranges or another unit) is dropped. The
+//!   response then has the whole object, as in S3 and RFC 9110 (section 14.2).
 //! - Empty `x-amz-*` headers are dropped.
-//! - Alternative spellings of values are rewritten (see the tables below).
+//! - Alternative spellings of values are rewritten (`HEADER_REWRITES`, `PARAMETER_REWRITES`).
 //! - Other date formats are converted ([`dates`]).
 //! - XML documents that S3 parses more leniently are rewritten ([`xml`]).
 //! - In a copy source, `+` becomes a space ([`copy_source`]).
 //! - Object metadata headers are hidden from s3s if they are non-ASCII or repeated.
 //!
-//! For an invalid `Range`, RFC 9110 (section 14.2) and S3 respond with the whole object.
-//!
 //! The signature may cover any of these values, so they cannot be changed before it is verified.
 //! s3s first verifies the original request and passes it to [`NormalizingRoute`]. The route
-//! normalises the request, strips its signature, and passes it back to s3s with the verified
-//! requester in its extensions. The requester cannot be forged, because a client cannot set a
-//! request's extensions.
+//! normalizes the request, strips its signature, and stores the verified requester in its
+//! extensions. It then passes the request back to s3s. The requester cannot be forged, because a
+//! client cannot set a request's extensions.
 
 mod copy_source;
 pub mod dates;
@@ -34,8 +33,8 @@ use tenfour_ops::attributes::RETAIN_UNTIL_HEADER;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// `Expires` is stored with objects, but is an exception in `unparsable_header_names`. If s3s
-/// cannot parse it, [`dates`] rewrites or removes it.
+/// `unparsable_header_names` skips this header, although it is stored with objects. The [`dates`]
+/// module already rewrites or removes a value that s3s cannot parse.
 const EXPIRES_HEADER: &str = "expires";
 
 /// Returns the canonical spelling of a value, or `None` to leave the value unchanged. For a query
@@ -74,15 +73,15 @@ fn remove_if_empty(value: &str) -> Option<String> {
 }
 
 /// Returns whether an `x-amz-*` header must be kept even when empty. User metadata may legitimately
-/// be empty. Without its copy source or RDMA header, a PUT would be taken for the upload of an
-/// empty object.
+/// be empty. If an empty copy source or RDMA header were dropped, the PUT would store an empty
+/// object.
 pub fn is_significant_when_empty(name: &str) -> bool {
     name.starts_with(USER_METADATA_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
-/// Returns the headers in canonical form, or `None` if they already are. Canonical form has no
-/// insignificant empty `x-amz-*` headers, and has `HEADER_REWRITES` applied. Operations and
-/// policies both read this form.
+/// Returns the headers in canonical form, or `None` if they already are. Canonical form drops empty
+/// `x-amz-*` headers unless `is_significant_when_empty`, and applies `HEADER_REWRITES`. Operations
+/// and policy conditions both read this form.
 pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     // The closure returns `None` to keep a header, `Some(None)` to remove it, and `Some(Some(_))`
     // to replace its value.
@@ -111,7 +110,7 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     Some(headers.iter().filter_map(canonicalize_header).collect())
 }
 
-/// Request extension that marks a request for normalisation, and lists the changes to make once its
+/// Request extension that marks a request for normalization. It lists the changes to make once the
 /// signature is verified.
 #[derive(Clone)]
 struct PendingRewrites {
@@ -125,7 +124,7 @@ struct PendingRewrites {
 #[derive(Clone)]
 struct CanonicalHeaders(HeaderMap);
 
-/// Marks a request for normalisation if S3 would accept it but s3s might not.
+/// Marks a request for normalization if S3 would accept it but s3s might not.
 pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
     let mut header_rewrites = dates::rewrite_headers(&parts.headers);
     header_rewrites.extend(copy_source::rewrite_header(&parts.headers));
@@ -152,8 +151,8 @@ pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
     }
 }
 
-/// Returns the names of the headers that are stored with an object, but that s3s would reject. They
-/// can safely be removed from the request, because the values to store come from
+/// Returns the names of the headers that must be stored with the object, but that s3s would reject.
+/// Removing them from the request loses nothing, because the stored values come from
 /// `CanonicalHeaders`.
 fn unparsable_header_names(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
@@ -187,15 +186,15 @@ pub fn canonical_headers<T>(request: &S3Request<T>) -> &HeaderMap {
         .map_or(&request.headers, |canonical_headers| &canonical_headers.0)
 }
 
-/// Like `canonical_headers`, but returns a copy, and `None` if the request was not normalised.
+/// Like `canonical_headers`, but returns a copy. Returns `None` if the request was not normalized.
 pub fn cloned_canonical_headers(extensions: &Extensions) -> Option<HeaderMap> {
     extensions
         .get::<CanonicalHeaders>()
         .map(|canonical_headers| canonical_headers.0.clone())
 }
 
-/// An s3s route for the requests that [`mark_for_normalization`] has marked. It normalises each
-/// request, strips its signature, and forwards it to the inner service.
+/// An s3s route for the requests that [`mark_for_normalization`] has marked. It normalizes each
+/// request, strips its signature, and forwards it to the wrapped service.
 pub struct NormalizingRoute(pub S3Service);
 
 #[async_trait::async_trait]
@@ -204,7 +203,7 @@ impl S3Route for NormalizingRoute {
         extensions.get::<PendingRewrites>().is_some()
     }
 
-    /// Allows anonymous requests too: the inner service authorizes every request.
+    /// Allows anonymous requests too, because the wrapped service authorizes every request.
     async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
         Ok(())
     }
@@ -292,7 +291,7 @@ fn rewrite_parameter(pair: &str) -> Option<String> {
     }
 }
 
-/// Returns the URI without signature parameters, and with the other parameters normalised.
+/// Returns the URI without signature parameters, and with the other parameters normalized.
 pub fn normalize_uri(uri: &Uri) -> Option<Uri> {
     let is_signature_parameter = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();

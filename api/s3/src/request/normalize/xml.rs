@@ -23,8 +23,8 @@ use tenfour_ops::transient::TransientChecksumKind;
 /// Maximum size of the rewritten document. Rewriting can enlarge a document: each `&` in CDATA
 /// becomes `&amp;`.
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Root element names that older SDKs send, each paired with the name that s3s expects. Those SDKs
-/// name the root after a type or parameter in the API model.
+/// Pairs of a root element name that older SDKs send and the name that s3s expects. Those SDKs name
+/// the root element after a type or parameter in the API model.
 const LEGACY_ROOT_NAMES: [(&str, &str); 10] = [
     ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
     ("BucketVersioningConfiguration", "VersioningConfiguration"),
@@ -117,7 +117,7 @@ fn resolve_entity(entity_name: &str) -> Result<Cow<'static, str>, Rejection> {
     resolved_text.ok_or_else(|| malformed_xml_error(format!("unknown entity &{entity_name};")))
 }
 
-/// Builds the normalised document from parser events.
+/// Builds the normalized document from parser events.
 #[derive(Default)]
 struct DocumentWriter {
     output: Option<Writer<Vec<u8>>>,
@@ -217,7 +217,7 @@ fn normalize_element_name(local_name: &[u8], is_root: bool) -> Result<String, Re
         .to_owned())
 }
 
-/// Normalises a leaf element's text for s3s. Values of a known type, such as numbers and dates, are
+/// Normalizes a leaf element's text for s3s. Values of a known type, such as numbers and dates, are
 /// trimmed. Free text, such as an object key, keeps its surrounding whitespace.
 fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
     let trimmed_text = text.trim();

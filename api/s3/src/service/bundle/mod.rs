@@ -54,9 +54,8 @@ use tokio::time::timeout;
 
 /// Number of keys that are looked up together.
 const KEYS_PER_BATCH: usize = 256;
-/// Maximum duration of a response, the same as in Tigris. An object's data cannot be
-/// garbage-collected while the bundle has it open. This timeout therefore also limits how long a
-/// slow client can keep deleted data on disk.
+/// Maximum duration of a response, the same as in Tigris. It also limits how long a slow client can
+/// keep deleted data on disk, because an object that a bundle has open cannot be garbage-collected.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
 const GATEWAY_BUDGET_BYTES: u64 = 1 << 30;
@@ -267,9 +266,9 @@ impl BundleDownload {
         .await
     }
 
-    /// Checks that every object can be opened. `open_errors` holds the outcomes for the first keys,
-    /// which the caller has already opened. The remaining objects are opened here and immediately
-    /// closed.
+    /// Checks that every object can be opened. The caller has already opened the first objects, and
+    /// `open_errors` has one entry for each of them (`None` on success). The remaining objects are
+    /// opened here and immediately closed.
     ///
     /// Returns `None` if all objects exist, and otherwise a 404 response that lists the missing
     /// keys. Any other error takes precedence and is returned as `Err`.
@@ -355,8 +354,9 @@ impl BundleDownload {
         writer.finish(&totals).await
     }
 
-    /// Repeats the access check just before the object is sent. A slow client may get to an object
-    /// minutes after it was opened, and its permission may have been revoked since.
+    /// Repeats the access check just before the object is sent. With a slow client, an object may
+    /// be sent minutes after it was opened. The client's permission may have been revoked in that
+    /// time.
     fn authorize_again(&self, key_index: usize, object: OpenObject) -> OpenResult {
         if let Ok(read_request) = &self.read_requests[key_index] {
             read_request.authorize(&self.backend.config(), Some(&object.attributes))?;

@@ -90,8 +90,7 @@ impl BundleOptions {
 /// Rejects query parameters that would otherwise be silently ignored, such as `versionId`.
 pub(super) fn check_query(query: Option<&str>) -> Result<(), Rejection> {
     let is_supported = |name: &str| {
-        // Some SDKs add `x-id`. Apart from that and `bundle`, these are the parameters of presigned
-        // URLs.
+        // Some SDKs add `x-id`. The names after it belong to presigned URLs.
         matches!(
             name,
             "bundle" | "x-id" | "AWSAccessKeyId" | "Expires" | "Signature"

@@ -67,8 +67,8 @@ fn is_safe_path(key: &str) -> bool {
 }
 
 /// Percent-encodes a key as a file name in `ESCAPED_DIRECTORY`. A name that is too long is split
-/// into nested directories. Their names end with `+`, which no escaped file name contains, so a
-/// directory cannot collide with a file.
+/// into nested directories. Each directory's name ends with `+`. No escaped file name contains `+`,
+/// so a directory cannot collide with a file.
 fn escape_key(key: &str) -> String {
     let mut member_path = ESCAPED_DIRECTORY.to_owned();
     let mut component_start = member_path.len();

@@ -50,8 +50,8 @@ pub(super) async fn remove_drained_node(
     Ok(())
 }
 
-/// Checks that the node's disks hold no misplaced shard, which is a shard that belongs on another
-/// disk. If they do, waits if `should_wait` is set, and fails otherwise.
+/// Checks that the node's disks hold no misplaced shards (shards that belong on another disk). If
+/// any remain, waits for them to move when `should_wait` is set. Otherwise fails.
 async fn wait_for_no_misplaced_shards(
     session: &Session,
     metadata: &Metadata,

@@ -2,7 +2,7 @@
 //!
 //! Each command submits one change through [`crate::report::node_actions`], and prints its
 //! consequences. The cluster then moves shards in the background, and `tenfour status` shows the
-//! progress. Shards move in units of slots. A slot holds one shard of every stripe in a placement
+//! progress. The unit of movement is a slot, which holds one shard of every stripe in a placement
 //! group.
 //!
 //! A new node first registers with the cluster, and holds no data until it is admitted.
@@ -36,9 +36,9 @@ pub enum NodeCommand {
     /// Admit new nodes to the cluster, and rebalance onto them, moving as few shards as possible.
     /// In a cluster run by `tenfour up`, this command starts the nodes first.
     Add {
-        /// Ids of the nodes to admit. Naming a draining node cancels its drain. By default, admits
-        /// every node that has registered but is not yet admitted. If there is none and `tenfour
-        /// up` runs the cluster, starts a new node.
+        /// Ids of the nodes to admit. Naming a draining node cancels its drain. Without ids, the
+        /// command admits every node that has registered and is waiting. If no node is waiting and
+        /// `tenfour up` runs the cluster, the command starts a new node.
         #[arg(value_parser = parse_node_id)]
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
@@ -95,9 +95,9 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node to service after a long outage, during which the cluster marked it out and
-    /// started rebuilding its shards elsewhere. Its disks must be intact. Start the node after
-    /// running this command.
+    /// Return a node to service after an outage so long that the cluster started rebuilding its
+    /// shards elsewhere. The node's disks must be intact. Start the node after running this
+    /// command.
     Return {
         /// Node id.
         #[arg(value_parser = parse_node_id)]

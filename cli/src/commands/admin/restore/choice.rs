@@ -116,10 +116,12 @@ pub(super) fn choose_backup(
     let highest_numbered_backup = restorable_backups
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
-    // Numbers do not order backups by time, because a full backup can have a higher number than an
-    // incremental backup that was taken later. So within a series, compare the applied Raft log
-    // indexes instead. A series is a set of backups that may build on each other. `series_id` is 0
-    // for a backup that belongs to no series.
+    // A series is a set of backups that may build on each other. `series_id` is 0 for a backup that
+    // belongs to no series.
+    //
+    // Within a series, a full backup can have a higher number than an incremental backup that was
+    // taken later. So order the backups of a series by their applied Raft log indexes, not by their
+    // numbers.
     let recency_key = |backup: &Backup| {
         let applied_indexes = backup
             .catalogue

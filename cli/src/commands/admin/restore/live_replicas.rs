@@ -16,11 +16,11 @@ pub(super) enum RestoreSourceKind {
     Replica,
 }
 
-/// Returns the replicas that respond. Fails if the replica at `own_address` is running, or if the
-/// other replicas make this restore unnecessary.
+/// Returns the status of each replica that responds. Fails if the replica at `own_address` is
+/// running, or if the other replicas make this restore unnecessary.
 ///
-/// Probes the addresses in both `peer_addresses` and `cluster_config`, because replicas may have moved, and
-/// either list may be out of date.
+/// Probes the addresses in both `peer_addresses` and `cluster_config`. Either list may be out of
+/// date, because replicas can move.
 pub(super) async fn probe_replicas(
     cluster_config: &ClusterSection,
     peer_addresses: &BTreeMap<u64, HostPort>,
@@ -75,8 +75,9 @@ fn check_restore_is_needed(
     let responding_members: BTreeMap<u64, ReplicaStatus> = replicas
         .map(|replica| (replica.replica_id, replica))
         .collect();
-    // Check each group separately, since not every responding replica is a voter in every group.
-    // The extra voters are stopped replicas that could be started again.
+    // Whether every Raft group has a majority, if `extra_voter_count` stopped voters are started
+    // too. Each group is checked separately, because a responding replica may be a voter in only
+    // some groups.
     let has_majority_with_extra_voters = |extra_voter_count: usize| {
         let mut groups = responding_members
             .values()
@@ -113,8 +114,8 @@ fn check_restore_is_needed(
     Ok(responding_members.into_values().collect())
 }
 
-/// Fails if, in any group, a responding replica has a longer Raft log than `survivor`, the replica
-/// that is being restored from.
+/// Fails if a responding replica is ahead of `survivor`, the replica that is being restored from. A
+/// replica is ahead if its last log index is higher in any Raft group.
 pub(super) fn ensure_survivor_not_behind(
     survivor: &SurvivingReplica,
     responding_replicas: &[ReplicaStatus],
@@ -141,8 +142,8 @@ mod tests {
     use super::*;
     use tenfour_types::MetaGroupId;
 
-    /// Runs `check_restore_is_needed` with the replicas in `responding_ids` responding, in a group of
-    /// `voter_count` voters.
+    /// Runs `check_restore_is_needed` for a Raft group with `voter_count` voters. Only the replicas
+    /// in `responding_ids` respond.
     fn check_with_responding(
         responding_ids: &[u64],
         voter_count: u64,

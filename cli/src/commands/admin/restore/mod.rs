@@ -89,7 +89,7 @@ pub struct RestoreArguments {
     /// disks. This is faster, and safe if the replica was not lagging.
     #[arg(long, requires = "from_replica")]
     skip_disks: bool,
-    /// With --from-replica: confirm that changes which this replica had not received will be lost.
+    /// With --from-replica: accept the loss of any changes that this replica had not received.
     #[arg(long, requires = "from_replica")]
     yes: bool,
     /// Restore even if a replica's directory still holds metadata. The existing files are moved
@@ -114,15 +114,15 @@ struct RestoreJob {
     session: Session,
     cluster_config: ClusterSection,
     replicas_to_build: BTreeMap<u64, ReplicaLocation>,
-    /// Replicas that this command does not build. They start empty and join the restored Raft
+    /// Replicas that this command does not build. They start empty and rejoin the restored Raft
     /// groups later.
     joining_replicas: BTreeMap<u64, HostPort>,
     disk_source: DiskSource,
     /// File that lists the stripes for which the restored metadata does not match the shards on the
     /// disks.
     mismatch_log_path: PathBuf,
-    /// The master keys of this machine's gateways. Used to report whether the restored encryption
-    /// keys can be decrypted.
+    /// The master keys of this machine's gateways. They are used only to report whether they can
+    /// decrypt the restored encryption keys.
     master_keys: Option<MasterKeys>,
     /// Instructions to print after the restore.
     next_steps: String,
@@ -146,8 +146,8 @@ pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
 impl RestoreJob {
     /// Performs the restore. Must not be called from an async task.
     fn run_blocking(&self, arguments: &RestoreArguments) -> Result<()> {
-        // With `--from-replica`, resume an interrupted restore only if it also used a replica as
-        // its source. A restore from a backup would hold older metadata.
+        // With `--from-replica`, resume an interrupted restore only if its source was also a
+        // replica. Finishing a restore from a backup would install older metadata.
         let may_resume = |interrupted_restore: &StagedRestore| {
             arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
@@ -345,9 +345,11 @@ impl RestoreJob {
         Ok(other_members)
     }
 
-    /// Builds the replicas' stores in staging directories, for `install_replicas` to move into
-    /// place. Also compares the restored metadata with the shards on the disks. Returns the staged
-    /// replicas, the result of that comparison, and the path of the file that lists the mismatches.
+    /// Builds the replicas' stores in staging directories. `install_replicas` later moves them into
+    /// place. Also compares the restored metadata with the shards on the disks.
+    ///
+    /// Returns the staged replicas, the totals of the comparison, and the path of the file that
+    /// lists the mismatches.
     fn stage_replicas(
         &self,
         restore_source: RestoreSource<'_>,
@@ -418,8 +420,8 @@ impl RestoreJob {
         Ok(Some(Arc::new(disks)))
     }
 
-    /// Fails if the data directory of a replica to build already holds metadata. Checking this up
-    /// front avoids a failure after the build, which can take hours.
+    /// Fails if any replica that is to be built already has metadata in its data directory. The
+    /// build can take hours, so this is checked before it starts.
     fn check_destinations_have_no_metadata(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas_to_build.values() {
             if !is_vacant(dir)? {
@@ -429,8 +431,8 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Fails unless `dir` holds only an uninitialized store, which is what a replica creates when
-    /// it starts without metadata. For a single-machine cluster, always fails.
+    /// Fails unless `dir` holds only an uninitialized store. A replica creates such a store when it
+    /// starts without metadata. In a single-machine cluster, not even that store is accepted.
     fn check_only_uninitialized_store(&self, dir: &Path) -> Result<()> {
         if self.local_cluster_lock.is_none() && is_uninitialised(dir)? {
             Ok(())

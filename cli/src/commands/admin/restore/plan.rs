@@ -73,7 +73,8 @@ pub(super) fn for_local_cluster(
 }
 
 /// Plans the restore of a multi-host cluster. By default, this host's replica is restored in place.
-/// With `--into`, all replicas are built in one directory, to be copied to their hosts.
+/// With `--into`, all replicas are built under one directory, and the operator copies them to their
+/// hosts.
 pub(super) async fn for_multi_host_cluster(
     session: &Session,
     arguments: &RestoreArguments,
@@ -100,8 +101,8 @@ pub(super) async fn for_multi_host_cluster(
         .unwrap_or_else(|| replica_config.listen.clone());
     let (disk_source, topology) =
         find_disks(arguments, config_path, &replica_config.cluster).await?;
-    // Add the addresses from `peers`, so that `probe_replicas` below tries them as well as the
-    // replicas' last known addresses.
+    // Add the replica addresses from the `peers` option to the last known addresses, so that
+    // `probe_replicas` below tries both.
     replica_config
         .cluster
         .metadata
@@ -113,8 +114,8 @@ pub(super) async fn for_multi_host_cluster(
             config_path.display()
         );
     }
-    // Prefer the replica addresses that the nodes have stored in `topology`. The topology lists no
-    // replicas until the Raft membership first changes. Until then, the addresses in the
+    // Prefer the replica addresses in `topology`, which the nodes store on their disks. That list
+    // is empty until the Raft membership first changes. Until then, the addresses in the
     // configuration file are correct.
     let replica_addresses = topology
         .map(newest_replica_per_address)
@@ -249,7 +250,7 @@ async fn find_disks(
     ))
 }
 
-/// Returns one replica id per address. A replica that is rejoining after losing its data is a
+/// Returns one replica id per address. A replica that is rejoining after losing its data is a Raft
 /// member under both its old id and a new, higher id. Only the new id is returned.
 fn newest_replica_per_address(topology: Topology) -> BTreeMap<u64, HostPort> {
     let id_by_address: BTreeMap<HostPort, u64> = topology
@@ -271,8 +272,8 @@ fn format_replicas(replica_addresses: &BTreeMap<u64, HostPort>) -> String {
         .join(", ")
 }
 
-/// Fails if `path` belongs to another user. Restored files are owned by the user who runs this
-/// command, and a metadata service that runs as another user could not open them.
+/// Fails if `path` belongs to another user. The restored files will belong to the user who runs
+/// this command, and a metadata service that runs as a different user could not open them.
 fn check_running_as_owner(path: &Path) -> Result<()> {
     let existing_ancestor = path
         .ancestors()
@@ -281,9 +282,9 @@ fn check_running_as_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
-    // If `path` does not exist yet, accept any non-root user. A user who can create it is probably
-    // the metadata service's user. That does not hold for root, who can write anywhere, so root
-    // must own the nearest existing ancestor.
+    // If `path` does not exist yet, accept any non-root user, because a user who can create it is
+    // probably the metadata service's user. Root can create it anywhere, so accept root only if
+    // root owns the nearest existing ancestor.
     if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(
             "{} is owned by user {owner_uid}; run the restore as that user, not as user {current_uid}, \

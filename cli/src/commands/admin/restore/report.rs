@@ -40,7 +40,8 @@ impl MismatchLog {
             .with_context(|| format!("failed to write {}", path.display()))
     }
 
-    /// Appends a line for `mismatch`. A write error does not stop the restore; `finish` reports it.
+    /// Appends a line for `mismatch`. A write error does not stop the restore. If the error
+    /// persists, `finish` reports it.
     pub(super) fn append(&mut self, mismatch: &StripeMismatch) {
         let _ = match mismatch {
             StripeMismatch::Unreadable(stripe_id) => {

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 pub(super) const S3_WILDCARD: &str = "s3:*";
 
-/// The actions that replace `s3:*` in an `Allow` statement. In tenfour, `s3:*` would also allow
-/// operations that MinIO does not have, such as setting public ACLs. The list uses wildcards so
-/// that policies with many statements stay within the size limit.
+/// The actions that replace `s3:*` in an `Allow` statement. It must be replaced because in tenfour
+/// it would also allow operations that MinIO does not have, such as setting public ACLs. The list
+/// uses wildcards, so that policies with many statements stay within the size limit.
 pub(super) const S3_WILDCARD_REPLACEMENT: [&str; 22] = [
     "s3:AbortMultipartUpload",
     "s3:BypassGovernanceRetention",
@@ -98,7 +98,8 @@ const BUCKET_ACTIONS: &[&str] = &[
     "s3:PutReplicationConfiguration",
 ];
 
-/// Actions that have no effect in MinIO, but would grant access in tenfour.
+/// Actions that have no effect in MinIO, but would grant access in tenfour. They are left out of
+/// translated `Allow` statements, unless another action implies them.
 const INEFFECTIVE_ACTIONS: &[&str] = &[
     "s3:DeleteBucketCors",
     "s3:DeleteObjectVersion",

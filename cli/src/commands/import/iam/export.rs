@@ -31,7 +31,8 @@ pub(super) struct MinioExport {
     pub service_accounts: BTreeMap<String, ServiceAccount>,
     pub user_mappings: BTreeMap<String, PolicyMapping>,
     pub group_mappings: BTreeMap<String, PolicyMapping>,
-    /// The policies that are attached to LDAP and OpenID users and groups.
+    /// The policies attached to external (LDAP and OpenID) users and groups. MinIO calls such an
+    /// attachment a policy mapping.
     pub external_mappings: BTreeMap<String, PolicyMapping>,
     pub unknown_files: Vec<String>,
 }
@@ -92,7 +93,8 @@ impl ServiceAccount {
     }
 
     /// Returns the account's session policy, or `None` if the account inherits all of its parent's
-    /// rights. Fails if the account's claims refer to a policy that the export does not contain.
+    /// rights. Fails if the account's `sa-policy` claim says that it has its own policy, but the
+    /// export does not contain one.
     pub fn effective_session_policy(&self) -> Result<Option<&Value>> {
         let Some(policy) = &self.session_policy else {
             let claims_own_policy = self
@@ -137,8 +139,8 @@ impl MinioExport {
         Self::parse(files)
     }
 
-    /// Fails if a required file is missing. The file might have restricted some users, who would
-    /// gain rights if they were imported without it.
+    /// Parses the export's files. Fails if a required file is missing, because that file might
+    /// restrict some users. Importing without it would give them more rights.
     fn parse(mut files: FileContentsByName) -> Result<Self> {
         let mut export = Self {
             users: take_and_parse_file(&mut files, "users.json")?,
@@ -174,8 +176,8 @@ fn take_and_parse_file<T: DeserializeOwned>(
     Ok(entries.unwrap_or_default())
 }
 
-/// Reads `reader` to the end and subtracts the bytes read from `budget_bytes`. Fails if they exceed
-/// the budget.
+/// Reads `reader` to the end, and subtracts the number of bytes read from `budget_bytes`. Fails if
+/// the input is longer than `budget_bytes`.
 fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let bytes_read = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
@@ -254,8 +256,8 @@ mod tests {
 
     const USERS_JSON: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
 
-    /// Builds an archive that contains `files`. It also contains an empty file for each required
-    /// name other than `users.json`. `path_prefix` applies only to those empty files.
+    /// Builds an archive that contains `files`. Also adds every required file other than
+    /// `users.json`, with no entries. `path_prefix` applies only to these added files.
     fn build_archive(path_prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
         let empty_file_paths = [
             "policies",

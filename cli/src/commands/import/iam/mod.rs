@@ -21,8 +21,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// The import commits its changes in batches. No more changes are added to a batch once its IAM
-/// documents and access keys reach this size.
+/// The import commits its changes in batches. A batch is full once the total size of its IAM
+/// documents (stored users, groups and policies) and access keys reaches this many bytes.
 const BATCH_TARGET_BYTES: usize = 128 << 10;
 /// Maximum number of attempts when the import conflicts with concurrent changes to users or
 /// policies.
@@ -82,8 +82,9 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     )
 }
 
-/// Merges consecutive steps of the import plan into batches. If several steps of a batch write the
-/// same IAM document, only the last write is kept.
+/// Merges consecutive steps of the import plan into batches. A step holds the changes for one entry
+/// of the export. If several steps of a batch write the same IAM document, only the last write is
+/// kept.
 fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();

@@ -5,8 +5,8 @@
 //! policies allow. The import never changes an existing entity, except to add access keys to a
 //! user.
 //!
-//! If an entity is skipped, everything that depends on it is skipped too. Otherwise the dependents
-//! could gain rights, because the skipped entity may hold a `Deny`.
+//! If an entity is skipped, everything that depends on it is skipped too. The skipped entity may
+//! hold a `Deny`, and importing its dependents without it would give them more rights.
 //!
 //! Each entity is stored as a JSON document. This module builds the documents directly instead of
 //! using the IAM API, because MinIO users may exceed that API's quotas on keys, groups and
@@ -35,9 +35,10 @@ use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 /// name.
 const USER_NAME_TAG: &str = "minio-user";
 /// MinIO's built-in policies for administrators. Every export contains them, but they are imported
-/// only if a user or group has them attached.
+/// only if they are attached to a user or group.
 const ADMIN_POLICIES: [&str; 2] = ["consoleAdmin", "diagnostics"];
-/// Claims that only the service accounts of LDAP and OpenID users have.
+/// Claims (token attributes) that a service account has only if its parent is an LDAP or OpenID
+/// user.
 const EXTERNAL_IDENTITY_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
 const EXTERNAL_IDENTITY_SKIP_REASON: &str = "not a built-in MinIO user or group; for LDAP and \
      OpenID identities, create a role with the same policies";
@@ -118,11 +119,11 @@ struct ImportPlanner<'a> {
     plan: ImportPlan,
     /// The changes for the export entry that is being planned.
     current_step: IdentityChange,
-    /// Storage keys of the IAM documents whose names are already taken by earlier entries of the
-    /// export.
+    /// Storage keys of the IAM documents planned for earlier entries of the export. They are used
+    /// to detect name collisions.
     reserved_document_keys: BTreeSet<String>,
     /// ARNs of the imported policies, by MinIO policy name and `UserNameSource`. A policy that
-    /// refers to the user name may be imported once per `UserNameSource`.
+    /// refers to the requester's user name may be imported twice, once for each `UserNameSource`.
     policy_arns: BTreeMap<(&'a str, UserNameSource), String>,
     /// Maps the MinIO name of each imported group to its lowercase IAM name.
     iam_group_names: BTreeMap<&'a str, String>,
@@ -130,7 +131,8 @@ struct ImportPlanner<'a> {
     groups_by_user: BTreeMap<&'a str, BTreeSet<&'a str>>,
 }
 
-/// Where a translated policy reads the requester's MinIO user name from.
+/// Where a translated policy finds the requester's MinIO user name. It uses the IAM user's name if
+/// the two are the same, and the `USER_NAME_TAG` tag otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum UserNameSource {
     IamName,
@@ -424,7 +426,8 @@ impl<'a> ImportPlanner<'a> {
         self.ensure_access_key(&mut user, access_key, &account.secret_key, is_enabled)
     }
 
-    /// Returns an IAM user that has the policies and groups of a MinIO user, but no access keys.
+    /// Returns an IAM user without access keys. It has the policies and groups of the MinIO user
+    /// `minio_name`, and is also in `extra_groups`.
     fn user_with_rights_of(
         &mut self,
         iam_name: &str,
@@ -464,7 +467,8 @@ impl<'a> ImportPlanner<'a> {
             let iam_group_name = iam_group_name.with_context(|| {
                 format!("depends on group {group_name}, which could not be imported")
             })?;
-            // Discard the notes: they are already reported for the group itself.
+            // Pass throwaway note lists, because these notes were already reported for the group
+            // itself.
             let group_rights_for_user =
                 self.translate_group_rights(group_name, name_source, &mut Vec::new())?;
             if group_rights_for_user
@@ -486,8 +490,8 @@ impl<'a> ImportPlanner<'a> {
     /// If the policy `name` refers to the requester's user name, adds a copy of the policy that
     /// reads the user name from the [`USER_NAME_TAG`] tag.
     ///
-    /// Call this before the current entry makes any changes. The copy is planned as a separate
-    /// entry, and that entry would take over any changes already in `self.current_step`.
+    /// Call this before the entry being planned makes any changes. The copy is planned as a
+    /// separate entry, which would take over any changes already in `self.current_step`.
     fn add_principal_tag_policy(&mut self, name: &'a str) {
         let Some(policy) = self.export.policies.get(name) else {
             return;
@@ -517,10 +521,11 @@ impl<'a> ImportPlanner<'a> {
         }
     }
 
-    /// Returns the existing IAM user of the same name, or `user` if there is none.
+    /// Returns the existing IAM user with the same name as `user`, or `user` if there is none.
     ///
-    /// Fails if the existing user has different rights or lacks `access_key`. If it lacks the key,
-    /// either it is an unrelated user or the key was revoked after an earlier import.
+    /// Fails if the existing user has different rights. Also fails if it lacks `access_key`,
+    /// because it is then either an unrelated user, or one whose key was revoked after an earlier
+    /// import.
     fn reconcile_with_existing_user(&self, user: User, access_key: &str) -> Result<User> {
         let Ok(existing_user) = self.existing_iam.user(user.name()).cloned() else {
             self.check_name_unused(&user)?;
@@ -549,7 +554,8 @@ impl<'a> ImportPlanner<'a> {
         secret_key: &str,
         is_enabled: bool,
     ) -> Result<()> {
-        // These characters delimit the access key in signatures.
+        // The characters `/,=:` are rejected because they delimit the access key in a signed
+        // request.
         let is_allowed_byte = |byte: u8| byte.is_ascii_graphic() && !b"/,=:".contains(&byte);
         ensure!(
             (1..=ACCESS_KEY_BYTES_MAX).contains(&access_key.len())
@@ -613,8 +619,8 @@ impl<'a> ImportPlanner<'a> {
         Ok(policy.arn())
     }
 
-    /// Fails if a document with the same kind and name exists. A lookup in `self.directory` is not
-    /// enough: it misses documents that cannot be parsed, and policies under a different IAM path.
+    /// Fails if a document with the same kind and name exists. A lookup in `self.existing_iam`
+    /// would miss documents that cannot be parsed, and policies under a different IAM path.
     fn check_name_unused<D: Document>(&self, document: &D) -> Result<()> {
         let key = document_key::<D>(document.name());
         match self.config.identities.documents.contains_key(&key) {

@@ -23,7 +23,7 @@ pub(super) struct TranslatedPolicy {
     pub notes: Vec<String>,
 }
 
-/// Condition values by operator and key.
+/// Condition values by operator and condition key.
 type Conditions = BTreeMap<String, BTreeMap<String, Value>>;
 
 #[derive(Deserialize)]
@@ -109,8 +109,8 @@ impl StatementElement {
     }
 }
 
-/// Translates `policy`. `user_name_key` is the tenfour condition key that holds the MinIO user
-/// name.
+/// Translates a MinIO policy. References to the MinIO user name are replaced with the tenfour
+/// condition key `user_name_key`.
 pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<TranslatedPolicy> {
     let minio_statements = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
     let (mut statements, mut notes, mut used_sids) = (Vec::new(), Vec::new(), BTreeSet::new());
@@ -235,8 +235,8 @@ impl StatementTranslator<'_> {
             .iter()
             .all(|arn| combines_exactly_with_bucket_pattern(arn));
         // If `can_combine_exactly` is false, `combined_resources` matches more than the MinIO
-        // statement does. That is safe only in a `Deny` with `Resource` or an `Allow` with
-        // `NotResource`, where matching more reduces access.
+        // statement does. Matching more is safe only where it reduces access: in a `Deny` with
+        // `Resource`, or in an `Allow` with `NotResource`.
         let is_widening_safe = (self.effect == Effect::Deny) != object_resources.is_negated;
         if can_combine_exactly || is_widening_safe {
             add_statement(&actions, &combined_resources, &conditions);
@@ -263,8 +263,8 @@ impl StatementTranslator<'_> {
             );
         }
         // In MinIO, `s3:PutObject` also allows setting tags during the upload. So allow
-        // `s3:PutObjectTagging` too, but only for uploads. They are recognized by the condition key
-        // `s3:ObjectCreationOperation`, which no other request has.
+        // `s3:PutObjectTagging` too, but only for uploads. Only an upload has the condition key
+        // `s3:ObjectCreationOperation`.
         let has_action = |action: &str| actions.patterns.contains(action);
         if self.effect == Effect::Allow
             && has_action("s3:PutObject")
@@ -308,8 +308,8 @@ impl StatementTranslator<'_> {
             (Effect::Allow, _) => {
                 StatementElement::from_patterns(actions::translate_allowed(&covered_actions), false)
             }
-            // A `Deny` keeps its `NotAction` or its wildcards instead of being expanded into a
-            // list, so that it also covers the actions that MinIO lacks.
+            // Keep the `NotAction` or the wildcards of a `Deny`, instead of expanding them into a
+            // list. The statement then also denies the tenfour actions that MinIO lacks.
             (Effect::Deny, true) => StatementElement::from_patterns(
                 &actions::translate_allowed(&listed_actions)
                     - &actions::translate_denied(&covered_actions),
@@ -409,9 +409,9 @@ impl StatementTranslator<'_> {
                 let translated =
                     self.translate_condition(operator, key, values)
                         .filter(|(key, _)| {
-                            // Both `USER_NAME_CONDITION_KEYS` translate to the same condition key. If an
-                            // operator uses both, treat the second as untranslatable, so that it
-                            // does not overwrite the first.
+                            // Both `USER_NAME_CONDITION_KEYS` translate to the same condition key.
+                            // If both appear under one operator, treat the second as
+                            // untranslatable, so that it does not overwrite the first.
                             conditions
                                 .get(operator)
                                 .is_none_or(|existing| !existing.contains_key(key))
@@ -487,8 +487,8 @@ fn parses_as_tenfour_policy(resource: &str, condition: &Value) -> bool {
     Policy::parse_identity(&policy_text(&[statement])).is_ok()
 }
 
-/// Splits an ARN at the slash after the bucket name. Slashes inside a `${...}` variable are
-/// skipped.
+/// Splits an ARN at the slash after the bucket name. A slash inside a `${...}` variable does not
+/// count.
 fn split_bucket_and_key(arn: &str) -> (&str, Option<&str>) {
     let mut is_in_variable = false;
     for (index, character) in arn.char_indices() {
@@ -513,8 +513,8 @@ fn bucket_pattern(arn: &str) -> Option<&str> {
     }
 }
 
-/// Returns whether `arn` and its [`bucket_pattern`] can be listed in one statement without matching
-/// more buckets or objects than `arn` does in MinIO.
+/// Returns whether `arn` and its [`bucket_pattern`] can share one statement. They can if together
+/// they match no more buckets or objects than `arn` does in MinIO.
 fn combines_exactly_with_bucket_pattern(arn: &str) -> bool {
     match (split_bucket_and_key(arn).1, bucket_pattern(arn)) {
         (None, bucket_arn_pattern) => bucket_arn_pattern.is_some(),
@@ -671,8 +671,8 @@ mod tests {
             build_statement("Deny", "s3:Put*", "data/*"),
             with_negated_element(build_statement("Deny", "s3:GetObject", "data/*"), "Action"),
         ] {
-            // Add an `Allow` for everything, as another policy of the same user might, to check
-            // that the `Deny` overrides it.
+            // Check that the `Deny` overrides an `Allow` for everything, which another policy of
+            // the same user might contain.
             let mut policy = translate_statements(&[deny]);
             let policy_json: Value = serde_json::from_str(&policy.text).unwrap();
             let mut statements = policy_json["Statement"].as_array().unwrap().clone();

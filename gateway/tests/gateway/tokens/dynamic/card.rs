@@ -1,9 +1,10 @@
 //! Tests transfers to RDMA dynamically connected (DC) targets. A client exposes its memory through
-//! a DC target, and describes it in a token that it sends in an HTTP header. The gateway accesses
-//! that memory through a DC initiator.
+//! a DC target, which is the receiving end of the DC transport. The client describes that memory in
+//! a token, which it sends in an HTTP header. The gateway accesses the memory through a DC
+//! initiator, the sending end.
 //!
-//! These tests need the mock RDMA NIC, so the parent module runs them in a child process that has
-//! the mock preloaded.
+//! These tests need a mock RDMA NIC. The parent module runs them in a child process that has the
+//! mock preloaded.
 
 use super::super::{
     DC_TOKEN, TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http,
@@ -107,9 +108,9 @@ impl DcClient {
         Self::start(bytes, DEFAULT_DC_KEY)
     }
 
-    /// Sends a command to the client process (see `client.c`). Returns how many DC initiators have
-    /// been created, and how many times one has been reset. Both counts cover all processes that
-    /// use the mock NIC.
+    /// Sends a command to the client process (see `client.c`). Returns (number of DC initiators
+    /// created, number of DC initiator resets). Both counts cover all processes that use the mock
+    /// NIC.
     fn send_command(&mut self, command: &str) -> (u32, u32) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
         let mut line = String::new();
@@ -161,8 +162,8 @@ fn assert_served_over_rdma(
     assert!(response.body.as_ref().unwrap().is_empty());
 }
 
-/// Asserts that the gateway declines to use RDMA for `token`, and that its explanation contains
-/// `reason`. A PUT must fail with 501 and suggest HTTP. A GET must be served over HTTP.
+/// Asserts that the gateway declines to use RDMA for `token`, with an explanation that contains
+/// `reason`. A PUT must fail with status 501 and suggest HTTP. A GET must be served over HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
     let put_response = rdma_put_request("/photos/new", token)
         .send(server.address)
@@ -378,8 +379,8 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = DcClient::start_with_default_key(b"hello world");
-        // Test a range GET, a part upload, and the older token format. That format appends an
-        // address and a length, which select part of the registered memory.
+        // Test a range GET, a part upload, and the older token format. A token in that format ends
+        // with an extra address and length, which select part of the registered memory.
         assert_served_over_rdma(
             &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
             "200",
@@ -512,8 +513,8 @@ mod ethernet {
             500
         );
         // Each of the 8 failed transfers resets a DC initiator. The gateway may also create up to 2
-        // new initiators, because the previous request's initiator may not be back in the pool when
-        // the next request arrives.
+        // new initiators. That happens if a request arrives before the previous request has
+        // returned its initiator to the gateway's pool.
         let initiator_counts_after = client.send_command("count");
         assert!(
             initiator_counts_after.1 - initiator_counts_before.1 == 8
@@ -675,8 +676,8 @@ mod ethernet {
     async fn dc_targets_in_other_networks_are_declined() {
         let server = start_server(TokenConfig::default()).await;
         let client = DcClient::start_with_default_key(b"hello");
-        // This token addresses its DC target by LID, as on InfiniBand, but the gateway's NIC is on
-        // Ethernet.
+        // This token addresses its DC target by InfiniBand local identifier (LID), but the
+        // gateway's NIC is on Ethernet.
         let infiniband_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
         assert_declined(&server, &infiniband_token, "Ethernet").await;
         assert_declined(
@@ -685,7 +686,8 @@ mod ethernet {
             "Ethernet",
         )
         .await;
-        // The token's GID holds an IP address that the gateway cannot reach.
+        // The token's GID (its RDMA network address) holds an IP address that the gateway cannot
+        // reach.
         assert_declined(
             &server,
             &client.token_with_field(6, "00000000000000000000ffffc0000201"),
@@ -783,7 +785,8 @@ mod cuobject {
 
         /// Makes cuObject transfer the client's whole buffer. `command` is "put" or "get". cuObject
         /// splits the buffer into chunks, and this function sends one HTTP request for each chunk.
-        /// Returns the client program's result line: `= ` followed by cuObject's return value.
+        /// Returns the client program's last line, which is "= " followed by cuObject's return
+        /// value.
         async fn transfer_whole_buffer(&mut self, server: &ModelServer, command: &str) -> String {
             let mut line = self.send_command(command);
             while !line.starts_with('=') {

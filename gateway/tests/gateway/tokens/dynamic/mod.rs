@@ -2,9 +2,10 @@
 //! as NVIDIA's cuObject library does.
 //!
 //! No hardware is needed. `card.c` mocks the RDMA NIC and its libraries. The mock moves real data
-//! between processes, and validates request fields, queue pair states and RDMA keys. Each test here
-//! starts a child test process with the mock preloaded. Each client runs in a process of its own
-//! (`client.c`).
+//! between processes. It also validates request fields, queue pair states and RDMA keys.
+//!
+//! Each test here starts a child test process with the mock preloaded. Each client runs in a
+//! process of its own, which is built from `client.c`.
 
 mod card;
 

@@ -1,8 +1,8 @@
 //! The cluster config (buckets, users and their settings), and the batches in which it is sent to
 //! clients. The config is stored in metadata group 0.
 //!
-//! Versions of a [`Config`] share all unchanged entries. Creating the next version, or diffing two
-//! versions, therefore takes time proportional to the size of the change.
+//! In memory, all versions of a [`Config`] share their unchanged entries. Creating the next
+//! version, or diffing two versions, therefore takes time proportional to the size of the change.
 
 use super::{Bucket, BucketSettings, Identities, SplitHistory, User};
 use crate::api::memo::Memo;
@@ -21,8 +21,8 @@ pub struct Config {
     pub buckets: SharedMap<BucketName, Bucket>,
     /// Users by access key.
     pub users: SharedMap<String, User>,
-    /// The metadata group that owns each of the 1,024 key slots. Object keys are hashed to key
-    /// slots.
+    /// Object keys are hashed to 1,024 key slots. This lists the metadata group that owns each
+    /// slot.
     pub key_slot_owners: Vec<MetaGroupId>,
     /// Bucket settings by bucket id. A bucket with the default settings has no entry.
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
@@ -39,8 +39,8 @@ pub struct Config {
     pub latest_derived_cache: Arc<Memo>,
 }
 
-/// Identifies an entry of the [`Config`]. Group 0 logs which entries each config version changes.
-/// Pages of the full config are sorted by this key.
+/// Identifies an entry of the [`Config`]. For each config version, group 0 logs the keys of the
+/// entries that changed. Pages of the full config are sorted by this key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
@@ -137,9 +137,9 @@ impl Config {
     /// Returns a value derived from many config entries, such as a lookup table. The value is
     /// computed incrementally, at most once per config version.
     ///
-    /// `update_value` receives the most recently derived value and the config that it came from.
-    /// That config may be older or newer than `self`. `update_value` must return the value for
-    /// `self`. `T::default()` must be the value for an empty config.
+    /// `update_value` receives the most recently derived value, and the config from which that
+    /// value was derived. That config may be older or newer than `self`. `update_value` must return
+    /// the value for `self`. `T::default()` must be the value for an empty config.
     pub fn get_or_derive<T: Default + Send + Sync + 'static>(
         &self,
         update_value: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
@@ -182,8 +182,9 @@ impl Config {
             .collect()
     }
 
-    /// Returns the ids of the buckets that have the named settings document, such as `quota`. For
-    /// [`BucketSettings::OBJECT_LOCK_DOCUMENT_NAME`], returns the buckets with Object Lock enabled.
+    /// Returns the ids of the buckets that have the named settings document, such as `quota`. If
+    /// the name is [`BucketSettings::OBJECT_LOCK_DOCUMENT_NAME`], returns the buckets with Object
+    /// Lock enabled.
     pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
         let index = self.get_or_derive(|index: &Arc<BucketsByDocumentName>, previous_config| {
             let mut index = BucketsByDocumentName::clone(index);

@@ -16,7 +16,7 @@ pub struct Identities {
     pub documents: SharedMap<String, String>,
 }
 
-/// An atomic change to identities.
+/// An atomic change to IAM documents and access keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct IdentityChange {
     /// The revision that the change is based on. The change is rejected if there is a newer

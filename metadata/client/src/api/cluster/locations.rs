@@ -37,7 +37,8 @@ pub struct GroupLocations {
 }
 
 impl GroupLocations {
-    /// Whether the replica hosts the group, or the group's location is unknown.
+    /// Returns whether the replica hosts the group. Also returns true if the group's location is
+    /// unknown.
     pub fn may_host(&self, group: MetaGroupId, replica_id: u64) -> bool {
         self.groups
             .get(&group)

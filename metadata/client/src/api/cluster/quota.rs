@@ -12,11 +12,11 @@ const QUOTA_DOCUMENT_NAME: &str = "quota";
 /// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quota {
-    /// Logical bytes, as uploaded by clients (before erasure coding).
+    /// Maximum logical bytes, as uploaded by clients before erasure coding.
     pub max_bytes: Option<u64>,
-    /// Number of objects. Each version counts as one object.
+    /// Maximum number of objects. Each version counts as one object.
     pub max_objects: Option<u64>,
-    /// Number of buckets; applies to users only.
+    /// Maximum number of buckets. Applies to users only.
     pub max_buckets: Option<u64>,
 }
 

@@ -19,8 +19,8 @@ pub enum ClusterRejection {
     BucketOwnedByYou,
     #[error("no such bucket")]
     NoSuchBucket,
-    /// The deletion attempt that the command refers to is over: the bucket was reopened, or a later
-    /// attempt has started.
+    /// The command belongs to a bucket deletion attempt that has ended. Either the bucket was
+    /// reopened, or a later attempt has started.
     #[error(
         "the bucket deletion was cancelled, or a later attempt to delete the bucket has replaced \
          it"
@@ -99,8 +99,8 @@ pub enum ClusterRejection {
     #[error("metadata group {number} is being split; wait until `tenfour status` shows that the split \
          has finished", number = .0.0)]
     SplitInProgress(MetaGroupId),
-    /// The group does not exist, or owns only one key slot (the smallest unit into which object
-    /// keys are partitioned).
+    /// The group does not exist, or owns only one key slot. A key slot is the smallest unit into
+    /// which object keys are partitioned.
     #[error("metadata group {number} does not exist, or cannot be split further", number = .0.0)]
     CannotSplit(MetaGroupId),
     #[error("nothing to cancel: no metadata group is in the copy phase of a split")]

@@ -12,8 +12,8 @@ pub const LEGACY_BUCKET_SETTINGS_BYTES_MAX: usize = 256 << 10;
 /// The documents that count against the size limits of a bucket and its owner.
 ///
 /// Other documents, such as the bucket policy, do not count. An administrator can thus still
-/// restrict access to a bucket that has reached its limit. Gateways limit each of those documents
-/// to a few KiB.
+/// restrict access to a bucket that has reached its limit. Gateways limit each of those other
+/// documents to a few KiB.
 const SIZE_LIMITED_DOCUMENTS: [&str; 5] = [
     "cors",
     "lifecycle",
@@ -36,8 +36,8 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// A pseudo document name for the Object Lock configuration. It is never a key of `documents`.
-    /// It exists so that a lookup by document name can also find the buckets with Object Lock.
+    /// A document name that stands for the Object Lock configuration, although that is never stored
+    /// in `documents`. It lets a lookup by document name also find the buckets with Object Lock.
     pub const OBJECT_LOCK_DOCUMENT_NAME: &str = "object-lock";
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {

@@ -1,6 +1,6 @@
-//! The history and state of metadata group splits. Object keys are partitioned among several Raft
-//! groups, and group 0 holds the cluster configuration. A split moves half of a parent group's keys
-//! to a new child group.
+//! The history and state of metadata group splits. The metadata is partitioned among several Raft
+//! groups. Group 0 holds the cluster configuration, and the other groups hold the object keys. A
+//! split moves half of a parent group's keys to a new child group.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

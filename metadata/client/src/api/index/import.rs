@@ -5,9 +5,11 @@ use tenfour_types::{MetaGroupId, VersionId};
 
 /// Name of the bucket settings document that exists while the bucket is being imported.
 pub const IMPORT_DOCUMENT: &str = "import";
-/// Name of a bucket settings document. While it exists, deleting a key leaves an import tombstone,
-/// which keeps the key from being imported again. The document exists during an import and after
-/// its cancellation, and holds the import's last settings.
+/// Name of the bucket settings document that enables import tombstones. While it exists, deleting a
+/// key leaves a tombstone, which keeps the key from being imported again.
+///
+/// The document exists during an import, and remains if the import is cancelled. It holds the
+/// import's last settings.
 pub const TOMBSTONES_DOCUMENT: &str = "import-tombstones";
 /// The metadata group that stores the progress of all imports.
 ///
@@ -46,12 +48,11 @@ pub struct ImportProgress {
     pub updated_ms: u64,
     /// The scan that counts the source's versions, so that the remaining time can be estimated.
     pub count_scan: ImportScan,
-    /// The scan that copies the versions. Its counts include versions that were already in this
-    /// cluster, or that failed to copy.
+    /// The scan that copies the versions. Its counts also include versions that were skipped
+    /// because this cluster already had them, and versions that failed to copy.
     pub copy_scan: ImportScan,
-    /// Bytes transferred so far, including those of partly copied objects. In contrast, the byte
-    /// count of `copy_scan` omits partly copied objects and includes skipped ones. The larger of
-    /// the two counts is the better measure of progress.
+    /// Bytes transferred so far. Unlike the byte count of `copy_scan`, this includes partly copied
+    /// objects and omits skipped ones. To measure progress, use the larger of the two counts.
     pub done_bytes: u64,
     /// Copy rate. This and `bytes_per_second` are moving averages over the last few seconds.
     pub versions_per_second: u64,

@@ -47,13 +47,13 @@ pub enum IndexRejection {
     /// The bucket is being deleted, or was deleted.
     #[error("the bucket was deleted")]
     BucketClosed,
-    /// The lease (the gateway's session with the metadata service) has ended or is unknown. An
-    /// earlier transmission of the command may have been applied.
+    /// The gateway's lease, which is its session with the metadata service, has ended or is
+    /// unknown. An earlier transmission of the command may have been applied.
     #[error("the gateway's metadata lease has ended")]
     LeaseEnded,
-    /// The gateway has already reported this command as finished, so the stored reply was
-    /// discarded. The gateway reports this with a watermark, which is a sequence number below which
-    /// all its commands have finished.
+    /// The command's sequence number is below the gateway's watermark. With the watermark, the
+    /// gateway reported that all earlier commands had finished, so their stored replies were
+    /// discarded.
     #[error(
         "cannot return the result of a retried metadata command: the result was discarded when \
          the gateway reported the command as finished"
@@ -70,8 +70,8 @@ pub enum IndexRejection {
     /// The version is a delete marker, to which the request does not apply.
     #[error("the version is a delete marker")]
     IsDeleteMarker,
-    /// The write would exceed this metadata group's share of the bucket's quota. The field is the
-    /// usage that the write would add.
+    /// The write would exceed this metadata group's share of the bucket's quota. Holds the usage
+    /// that the write would add.
     #[error("the write would exceed the bucket's quota")]
     QuotaExceeded(Usage),
     /// A split has moved the key to another group. The caller must refresh the config, and send the

@@ -4,8 +4,8 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, Extent, ObjectKey, VersionId};
 
-/// A version of a small object that is worth repacking. Either its data is spread over too many
-/// nodes, or it shares a stripe with deleted objects and prevents their space from being reclaimed.
+/// A version of a small object that is worth repacking, for one of two reasons. Either its data is
+/// spread over too many nodes, or it keeps alive a stripe that also holds deleted objects.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RepackCandidate {
     pub bucket: BucketId,

@@ -20,8 +20,8 @@ pub enum ReplicationStatus {
     Completed,
     /// The version stays in the list of failures until it is retried or deleted.
     Failed,
-    /// The version was received from another cluster. If this bucket is later replicated too, the
-    /// version is queued only by a resync or by a change of its attributes.
+    /// The version was received from another cluster. If the receiving bucket is itself replicated
+    /// later, the version is queued only by a resync or by a change of its attributes.
     Replica,
 }
 
@@ -68,9 +68,9 @@ pub struct RuleFilter {
 }
 
 impl RuleFilter {
-    /// Whether the version's key and tags match the rule. A match alone does not mean that the
-    /// version is replicated. [`RuleFilter::includes_version_kind`] must also be true for the
-    /// highest-priority matching rule.
+    /// Returns whether the version's key and tags match the rule. Of all matching rules, the one
+    /// with the highest priority applies. The version is replicated only if
+    /// [`RuleFilter::includes_version_kind`] is true for that rule.
     pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
         key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
     }
@@ -82,7 +82,7 @@ impl RuleFilter {
     }
 }
 
-/// A request to queue the versions that a bucket already has.
+/// A request to scan a bucket's existing versions and queue them for replication.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExistingVersionScan {
     /// Identifies the scan; never 0. The scan starts over when it is sent with a new id.
@@ -104,9 +104,9 @@ pub enum QueueChange {
     },
     /// Queues the next batch of existing versions.
     ///
-    /// The command's config version must equal that of the metadata Raft group that applies it. The
-    /// group then already rejects writes that were authorized before the replication rules existed.
-    /// Otherwise the scan could miss such writes.
+    /// The command's config version must equal that of the metadata Raft group that applies it.
+    /// This proves that the group knows the replication rules, and already rejects writes that were
+    /// authorized before those rules existed. The scan could miss such a write.
     Scan {
         scan: ExistingVersionScan,
         now_ms: u64,
@@ -120,8 +120,9 @@ pub enum QueueChange {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskChange {
-    /// Claims a pending task for a gateway, or renews the claim. Sets the task's `attempt` if it
-    /// currently equals `expected`, and fails with `PreconditionFailed` otherwise.
+    /// Claims a pending task for a gateway, or renews the claim. Stores `attempt` in the task if
+    /// the task's current value equals `expected_attempt`. Otherwise fails with
+    /// `PreconditionFailed`.
     Claim {
         /// The expected [`Task::revision`]; `None` when a claim is being renewed.
         revision: Option<u64>,
@@ -149,12 +150,14 @@ pub enum TaskChange {
 /// interrupted transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// The lease (session id) of the gateway that is sending the version.
+    /// The metadata lease of the gateway that is sending the version. It identifies that gateway's
+    /// session.
     pub holder_lease: LeaseId,
     /// Other gateways leave the task alone until this time, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    /// The id of the key's newest version at the destination before the first attempt. If the
-    /// newest version has another id now, an earlier attempt reached the destination.
+    /// The id of the key's newest version at the destination, before the first attempt to send this
+    /// version. If the destination's newest version has another id now, an earlier attempt
+    /// succeeded.
     pub previous_destination_version_id: Option<String>,
     /// The multipart upload at the destination.
     pub upload_id: Option<String>,
@@ -176,14 +179,14 @@ pub struct Task {
 }
 
 /// A task, and the related version ids at the destination. The ids are recorded only for
-/// destinations that assign their own.
+/// destinations that assign their own version ids.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskWithDestinationIds {
     pub task: Task,
     /// The destination's id for this version.
     pub destination_version_id: Option<String>,
-    /// If a newer version of the key has already been replicated, the destination's id for the
-    /// newest such version.
+    /// Set if a newer version of the key has already been replicated. It is the destination's id
+    /// for the newest such version.
     pub newer_destination_version_id: Option<String>,
 }
 
@@ -210,8 +213,9 @@ pub struct TaskTotals {
     pub bytes: u64,
 }
 
-/// The state of a bucket's queue in one metadata group. After a group is split, both halves count
-/// all tasks, until each has deleted the rows that belong to the other.
+/// The state of a bucket's replication queue in one metadata group. Just after a group is split,
+/// both resulting groups count all tasks. The counts become exact once each group has deleted the
+/// rows that belong to the other.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationBacklog {
     pub pending: TaskTotals,

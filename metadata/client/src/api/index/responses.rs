@@ -29,11 +29,12 @@ pub struct VersionedIndexResponse {
     /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied_index: u64,
     pub response: IndexResponse,
-    /// The config version of the last group split that this group knows of. See
+    /// The config version of the last metadata group split that this group knows of. See
     /// [`SplitHistory`](crate::api::cluster::SplitHistory).
     ///
-    /// If the caller's value is lower, the caller does not know about a new group yet. If the
-    /// caller's value is higher, this group has not applied the latest split yet.
+    /// The caller compares this with the value in its cached config. If the caller's value is
+    /// lower, the caller does not know about a new group yet. If it is higher, this group has not
+    /// applied the latest split yet.
     pub grouping_version: ConfigVersion,
 }
 
@@ -85,8 +86,8 @@ pub enum IndexResponse {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripePage<T> {
     pub items: Vec<T>,
-    /// The page has all results up to this stripe id. More pages may follow. `None` on the last
-    /// page.
+    /// The page has all results up to this stripe id, and the next page starts after it. `None` on
+    /// the last page.
     pub up_to: Option<StripeId>,
 }
 
@@ -94,9 +95,9 @@ pub struct StripePage<T> {
 /// references to its stripes, so that its shards can be deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
-    /// The Raft log index at which the data was replaced. The data is released only after every
-    /// gateway has reported, in `Watermark::reads_below`, that it has finished all reads from
-    /// before this index.
+    /// The Raft log index at which the data was overwritten or deleted. The data is released only
+    /// once every gateway has finished all reads from before this index. Gateways report that in
+    /// `Watermark::reads_below`.
     pub replaced_at_index: u64,
     /// True once no gateway blocks the release. Each further `AdvanceWatermark` command then
     /// releases a batch of the data.
@@ -134,7 +135,7 @@ pub const STRIPES_MAX: usize = 4096;
 /// The result of an object lookup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ObjectView {
-    /// The object's manifest (its metadata). Its body is empty, because `segments` locate the data.
+    /// The object's metadata. The manifest's body is empty, because `segments` locate the data.
     pub manifest: Manifest,
     /// Number of parts, for a multipart object.
     pub part_count: Option<u32>,

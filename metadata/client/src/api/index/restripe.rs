@@ -33,8 +33,8 @@ impl ShapeCounts {
     }
 }
 
-/// A copy of a version's data, or of one part, in new stripes that are durable but not yet
-/// committed.
+/// A copy of a version's data, or of one of its parts. The copy is stored in new stripes that are
+/// durable but not yet committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RestripedCopy {
     /// The `Manifest::version` of the data that was copied. The restripe command fails with

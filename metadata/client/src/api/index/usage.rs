@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of buckets per usage query.
 pub const USAGE_BUCKETS_MAX: usize = 4096;
 
-/// Stored objects and bytes. Every version counts. Delete markers count as empty objects. Parts of
-/// unfinished uploads add to the bytes, but not to the objects.
+/// Stored objects and bytes. Every version counts as an object, and a delete marker counts as an
+/// empty one. Parts of unfinished uploads add to the bytes, but not to the objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub objects: u64,

@@ -16,8 +16,8 @@ pub struct NewVersion {
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
     /// Attributes of the new version. The metadata service fills in the version id and the
-    /// delete-marker flag. The id given here is only a lower bound on the `order` (sort position)
-    /// of the assigned id.
+    /// delete-marker flag. The version id given here only sets a lower bound for the `sequence` of
+    /// the assigned id.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
@@ -53,8 +53,8 @@ pub enum AttributeChange {
     LegalHold(bool),
     /// Replaces the ACL grants.
     Grants(Option<String>),
-    /// Replaces the tags and Object Lock settings of an imported version with those in the source
-    /// store. Requires feature level 4.
+    /// Replaces the tags and Object Lock settings of a version that was imported from another
+    /// store. The new values come from that store. Requires feature level 4.
     ///
     /// Fails with `PreconditionFailed` if the version is not imported, or if a client has changed
     /// those attributes on any of the key's imported versions.
@@ -140,8 +140,8 @@ pub struct EventPage {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EventBacklog {
     pub pending_count: u64,
-    /// Number of events dropped because the backlog was full, or the target rejected them
-    /// permanently.
+    /// Number of events that were dropped, either because the backlog was full or because the
+    /// target rejected them permanently.
     pub dropped_count: u64,
     /// All events with a lower number have been delivered.
     pub delivered_below: u64,

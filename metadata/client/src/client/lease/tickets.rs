@@ -1,9 +1,10 @@
-//! Tickets for the commands, stripes and reads that are in progress under a lease. A lease is a
-//! gateway's session with the metadata service.
+//! Tickets are guards for the commands, stripes and reads that are in progress under a lease. A
+//! lease is a gateway's session with the metadata service.
 //!
 //! An operation is *decided* once its outcome is known. The lease reports a *watermark* to the
-//! metadata Raft groups, below which all its operations are decided. A ticket holds that watermark
-//! back.
+//! metadata Raft groups. All of the lease's operations below the watermark are decided, so the
+//! groups can free the data that those operations needed. A ticket keeps the watermark from passing
+//! its operation.
 
 use super::Lease;
 use tenfour_types::{CommandId, MetaGroupId, StripeId};
@@ -57,8 +58,9 @@ impl StripeTicket {
     pub fn id(&self) -> StripeId {
         self.id
     }
-    /// Returns another ticket for the same stripe, for use by a further command. The stripe is
-    /// decided once all its tickets are decided. Must be called before this ticket is decided.
+    /// Returns another ticket for the same stripe, so that another command can reference the
+    /// stripe. The stripe is decided once all its tickets are released. Must be called before this
+    /// ticket is released.
     pub fn clone_for_another_command(&self) -> Self {
         let mut state = self.lease.inner.state.lock();
         state.stripe_numbers.add_ref(self.id.counter);
@@ -103,7 +105,7 @@ impl Drop for StripeTicket {
     }
 }
 
-/// Keeps the object data that a metadata lookup returned from being freed, until it is dropped.
+/// Until this ticket is dropped, the object data found by a metadata lookup is not freed.
 #[must_use]
 pub struct ReadTicket {
     pub(super) read_number: u64,
@@ -131,8 +133,9 @@ impl ReadTicket {
 }
 
 impl Clone for ReadTicket {
-    /// The clone keeps the original's read number. This matters if a group split has moved the data
-    /// to a new group. The new group retains old data only for reads that started before the split.
+    /// The clone keeps the original's read number, so it counts as having started at the same time.
+    /// This matters if a group split has since moved the data to a new group. The new group retains
+    /// deleted data only for reads that started before the split.
     fn clone(&self) -> Self {
         let Self {
             read_number,

@@ -17,10 +17,10 @@ use plan::{AllocationStep, UsageAndShare};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
-/// Maximum number of steps in which one call redistributes the shares. A step has to be repeated if
-/// another client reallocates the quota at the same time.
+/// Maximum number of steps in one call to [`Metadata::allocate_quota`]. Each step commits new
+/// shares. A step is repeated if another client reallocates the quota at the same time.
 const ALLOCATION_STEPS_MAX: usize = 32;
-/// Initial delay between polls while new quota shares propagate to the groups; later delays are
+/// Initial delay between polls while new quota shares propagate to the groups. Later delays are
 /// longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// Time allowed for the latest quota shares to reach all groups. It is longer than any delay from a
@@ -117,8 +117,9 @@ impl Metadata {
         Ok(group_usages.into_iter().collect())
     }
 
-    /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns
-    /// `None` while the bucket's usage is still being counted.
+    /// Reads the bucket's share and usage in each group. Polls until all groups have the same share
+    /// revision, or `CONVERGENCE_TIMEOUT` has passed. Returns `None` while the bucket's usage is
+    /// still being counted.
     async fn latest_allocation(
         &self,
         bucket_id: BucketId,
@@ -141,9 +142,9 @@ impl Metadata {
     /// Distributes a bucket's quota among the groups. The shares never add up to more than the
     /// quota.
     ///
-    /// `extra_demand` names a group, and the additional usage that it needs to store. That group's
-    /// share is raised accordingly. If the bucket's quota is changed during the call, the new value
-    /// replaces `quota`.
+    /// `extra_demand` names a group, and the additional objects and bytes that it needs to store.
+    /// That group's share is raised accordingly. If the bucket's quota is changed during the call,
+    /// the new value replaces `quota`.
     pub async fn allocate_quota(
         &self,
         bucket_id: BucketId,

@@ -5,7 +5,8 @@
 //! to at most the quota, unless the usage alone already exceeds it.
 //!
 //! Moving quota between groups therefore takes two steps. The first step lowers shares. The caller
-//! then reads the usage again. The second step hands out only the capacity that was actually freed.
+//! then reads the usage again, because a group may have accepted more writes in the meantime. The
+//! second step hands out only the capacity that was actually freed.
 
 /// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -216,7 +217,8 @@ mod tests {
         Store(usize, u64),
         Remove(usize, u64),
         SetQuota(u64),
-        /// An allocation, with a concurrent write before each of its steps.
+        /// Allocates bytes to a group. Holds the group's index, the byte count, and the concurrent
+        /// writes. One concurrent write races with each allocation step.
         Allocate(usize, u64, Vec<(usize, u64)>),
     }
 

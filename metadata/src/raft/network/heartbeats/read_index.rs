@@ -6,14 +6,14 @@
 //!
 //! 1. The leader has applied everything that was committed when the read arrived. A leader knows
 //!    the commit index once an entry of its own term is committed.
-//! 2. No other replica had become leader when the read arrived. To prove this, the leader then
-//!    sends a probe to its followers. A majority must confirm that their persisted vote is for this
-//!    leader. Another leader would have needed one of those votes.
+//! 2. No other replica had become leader when the read arrived. To prove this, the leader sends a
+//!    probe to its followers after the read arrives. A majority must confirm that their persisted
+//!    vote is for this leader. Another leader would have needed one of those votes.
 //!
 //! The set of voters comes from openraft's metrics, which may lag by one iteration of its core
-//! loop. That is safe. A membership change first enters joint consensus and then leaves it, at
-//! least one iteration later. The metrics can therefore miss only the first step. During joint
-//! consensus, any leader still needs a majority of the old voters.
+//! loop. That is safe, because a membership change takes two steps, at least one iteration apart.
+//! It first enters joint consensus, and then leaves it. The metrics can therefore miss only the
+//! first step. During joint consensus, any leader still needs a majority of the old voters.
 //!
 //! A probe does not postpone a follower's election timeout, so a leader with a hung disk is still
 //! replaced. If the probes cannot confirm leadership, the read falls back to openraft's own check.
@@ -30,8 +30,8 @@ use tenfour_metadata_client::net::{FrameKind, GROUP_HEARTBEATS_LEVEL, Link};
 use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
 
-/// The followers that confirmed the previous round are probed first. If they have not responded
-/// after this delay, the other followers are probed too.
+/// The followers that confirmed the previous round of probes are probed first. If they have not
+/// responded after this delay, the other followers are probed too.
 const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 impl GroupLiveness {

@@ -2,8 +2,10 @@
 //! split will move from this metadata group (the parent) to a new group (the child). Their usage is
 //! counted in advance, so that both groups know their usage as soon as the split takes effect.
 //!
-//! Existing rows are counted in batches, by a scan (the backfill). Invariant: the stored usage is
-//! the sum over the leaving keys' rows that the backfill has covered.
+//! A scan, called the backfill, counts the existing rows in batches.
+//!
+//! Invariant: the stored usage is the sum over those rows that belong to leaving keys and that the
+//! backfill has covered.
 
 use super::{
     UsageBackfillProgress, UsageByBucket, UsageRow, load_progress_by_tag, successor_key,
@@ -95,7 +97,7 @@ fn is_leaving(leaving_keys: &LeavingKeys, row: UsageRow<'_>) -> bool {
     bucket_and_key.is_some_and(|(bucket, key)| leaving_keys.moves_key(bucket, &key))
 }
 
-/// Records a change in a row's usage, if its key is leaving.
+/// Records a change in a row's usage, if the row belongs to a leaving key.
 pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -114,7 +116,7 @@ pub(super) fn record_change(
     adjust_leaving_usage(table, bucket, old_usage, new_usage)
 }
 
-/// Records that a version moved to another row key.
+/// Records that a version moved to another row key, if it belongs to a leaving key.
 pub(super) fn record_row_key_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -182,8 +184,8 @@ pub(in crate::state::index) fn backfill_next_batch(
 /// the part of a bucket's quota that one metadata group may use. The two new shares add up to the
 /// original one.
 ///
-/// The parent's values take effect immediately. The child's values are stored until
-/// `adopt_child_usage` applies them.
+/// The parent's values take effect immediately. The child's values are kept in the
+/// `tag::LEAVING_USAGE` rows until `adopt_child_usage` applies them.
 pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         let leaving_usage = load_leaving_usage(table, bucket)?.used;
@@ -230,8 +232,9 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
     Ok(())
 }
 
-/// Splits a quota share, and returns the parent's and the child's part. If the share is large
-/// enough, each group gets its current usage plus half of the remainder. `None` means unlimited.
+/// Splits a quota share, and returns the parent's part and the child's part. If the share covers
+/// the current usage of both, each gets its usage plus half of the remainder. `None` means
+/// unlimited.
 fn split_share(
     share: Option<u64>,
     parent_used: u64,
@@ -259,8 +262,8 @@ pub(in crate::state::index) fn adopt_child_usage(
     clear(table)
 }
 
-/// Resets the usage of all the group's keys to zero, and restarts their backfill. Needed after a
-/// split whose leaving keys were not counted in advance.
+/// Resets the usage of the whole group to zero, and restarts the backfill of all its keys. Needed
+/// after a split whose leaving keys were not counted in advance.
 pub(in crate::state::index) fn restart_usage_backfill(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {

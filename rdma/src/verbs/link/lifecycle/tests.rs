@@ -101,9 +101,10 @@ async fn idle_connection_detects_loss_of_peer_host() {
         .expect("the grant's memory should return to the pool");
 }
 
-/// Covers this race. The receiver queues a message that returns flow-control credits, but another
-/// thread is posting at that moment. By the time that thread finishes, the receive queue is full,
-/// so the credits are held back. They must still be returned once the application drains the queue.
+/// Covers a race in flow control. The receiver queues a message that returns credits to the sender,
+/// but another thread is posting at that moment. By the time that thread finishes, the receive
+/// queue is full, so the credits are held back. They must still be returned once the application
+/// drains the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
